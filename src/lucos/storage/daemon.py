@@ -59,7 +59,7 @@ from lucos.storage.workers.fork_server import ForkServer
 from lucos.storage.workers.host import Host
 from lucos.storage.workers.host_views import HostInventory, HostMover
 from lucos.storage.workers.owners import Owners, disks_in_use
-from lucos.storage.workers.routes import AgentRoutes, PeerRoutes
+from lucos.storage.workers.routes import AgentRoutes, PeerRoutes, ReplicaRoutes
 
 COPIES = "copies"
 """The folder, beside the disks' folder, for local copies of a remote store."""
@@ -130,7 +130,9 @@ def serve(
             owned=Ownership(in_use, others=True),
         )
         stack.enter_context(closing(disks))
-        owners = Owners(Host(settings, disks, peers, server.shares), forks, ended, in_use)
+        voided = RevokedCertificates(settings.folder)
+        owners = Owners(Host(settings, disks, peers, server.shares, voided), forks, ended, in_use)
+        disks.replication.secondaries.processes = replicas = ReplicaRoutes(owners)
         stack.callback(owners.close)
         server.opened(owners.pass_client)
         handlers: dict[int, Handler] = {**peers.handlers}
@@ -184,10 +186,11 @@ def serve(
                 owner=routes.disks_with,
             )
             handlers |= tunnel.handlers
-        voided = RevokedCertificates(settings.folder)
         servers = [
             stack.enter_context(
-                closing(ChunkServer(listen, settings.port, handlers, certificates, voided.has))
+                closing(
+                    ChunkServer(listen, settings.port, handlers, certificates, voided.has, replicas.forward)
+                )
             )
             for listen in settings.addresses
         ]

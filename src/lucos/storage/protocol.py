@@ -115,7 +115,7 @@ class Health(Request[dict[str, ExportHealth]]):
 
 @request("workers")
 class Workers(Request[dict[str, int]]):
-    """The process id of each disk's worker; 0 while it restarts."""
+    """The process id of each disk's worker; 0 while it restarts. A replica is named replicas/ID."""
 
 
 @request("core")

@@ -15,7 +15,8 @@ from lucos.actors.disks import ScrubStatus
 from lucos.disks.pools.read_errors import recent_repairs
 from lucos.disks.replicas.resync import Resync
 from lucos.disks.scrub import comparison, scrubber, state
-from lucos.disks.scrub.protocol import Fetch, Rewrite, ScrubClient, ScrubServer
+from lucos.disks.scrub import protocol as scrub_protocol
+from lucos.disks.scrub.protocol import Fetch, Rewrite, ScrubClient
 from lucos.disks.scrub.scrubber import Scrubber, Scrubs
 from lucos.images.stores import requests
 from lucos.images.stores.wire import Op
@@ -228,7 +229,7 @@ def test_a_backup_of_a_stopped_disk_repairs_a_bad_sector(vm) -> None:
 
 
 def test_a_start_does_not_wait_for_a_scrub_whose_replica_hangs(vm) -> None:
-    asked, opened, compare = Event(), Event(), ScrubServer._compare
+    asked, opened, compare = Event(), Event(), scrub_protocol._compare
 
     def hang(*arguments):
         asked.set()
@@ -241,7 +242,7 @@ def test_a_start_does_not_wait_for_a_scrub_whose_replica_hangs(vm) -> None:
         opened.set()
 
     vm.shut_down()
-    vm.patch.setattr(ScrubServer, "_compare", hang)
+    vm.patch.setattr(scrub_protocol, "_compare", hang)
     run(vm.scrub, start)
     assert state.scrub_status(vm.folder()).progress == "0 %"
     assert vm.turn().ended_s

@@ -17,7 +17,7 @@ from threading import Event
 
 import pytest
 
-from lucos.common.errors import AlreadyExists, OperationFailed, Refused, Unreachable
+from lucos.common.errors import AlreadyExists, LucError, Refused, Unreachable
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.storage import protocol
 from support.storage.services import BLOCK, BLOCKS, IMAGE, Service, filled, services, write
@@ -108,24 +108,24 @@ def test_a_disk_migrates_between_workers(hosts: list[Service], killed: bool) -> 
     target.wait_replica(disk)
 
 
-FAILS_TO_OPEN_ONCE = """
+FAILS_ONCE = """
 from unittest.mock import DEFAULT, Mock
-from lucos.storage.workers import host_proxies
-host_proxies.Secondary = Mock(wraps=host_proxies.Secondary)
-host_proxies.Secondary.open.side_effect = [OSError(28, "No space left on device"), DEFAULT]
+from lucos.disks.mirrors import secondary
+secondary.rename_durably = Mock(wraps=secondary.rename_durably)
+secondary.rename_durably.side_effect = [OSError(28, "No space left on device"), DEFAULT]
 """
 
 
 @pytest.mark.slow
-def test_a_promoted_replica_that_fails_to_open_keeps_its_data(tmp_path: Path) -> None:
-    with services(tmp_path, 2, FAILS_TO_OPEN_ONCE) as (source, target):
+def test_a_replica_whose_promotion_fails_keeps_its_data(tmp_path: Path) -> None:
+    with services(tmp_path, 2, FAILS_ONCE) as (source, target):
         source.attach("db")
         source.write("db", 1, 1)
         wait_until(
             lambda: source.ask(protocol.Precopy("db", target.peer.address)) is None, PATIENCE_S, "the copy"
         )
         source.ask(protocol.Send("db", target.peer.address))
-        with pytest.raises(OperationFailed, match="full"):
+        with pytest.raises(LucError, match="space"):
             target.ask(protocol.Take("db"))
         target.ask(protocol.Take("db"))
         assert target.read("db", 1) == filled(1)

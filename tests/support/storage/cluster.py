@@ -28,6 +28,7 @@ from lucos.disks.nbd import protocol as nbd
 from lucos.disks.pools import mover
 from lucos.disks.pools.table import PoolChange
 from lucos.disks.replicas import primary
+from lucos.disks.replicas.secondaries import Secondaries
 from lucos.disks.replication import copy_counter
 from lucos.disks.service import control
 from lucos.images.blobs import Blobs, BlobSettings, providers
@@ -61,6 +62,8 @@ SCALED = (
     (clone, "COPIED_BYTES", 8 * KIB),
     (merge, "PAUSED_BYTES", 8 * KIB),
     (mover.PoolMover, "start", lambda _: None),  # see `Tick`
+    # A jump of the clock must not end a session at a random moment.
+    (Secondaries, "is_resting", lambda it, replica: not (replica in it._sessions or it._is_pinned(replica))),
     # No waiting for a lost host.
     (remote, "PAUSE_S", 0.0),
     (outages, "OUTAGE_S", 0.0),
@@ -305,7 +308,7 @@ def _settle(stack: DiskStack, upkeep: bool) -> None:
         for resync in [*each._resyncs]:
             with suppress(RuntimeError):  # it is about to start
                 resync.join()
-    _merge(disks.mirrors())
+    _merge([*disks.mirrors(), *disks.replication.secondaries._mirrors.values()])
 
 
 def _merge(mirrors: Iterable[Mirror]) -> None:
@@ -351,7 +354,6 @@ def _serve(settings: ServiceSettings, stop: Breakpoint) -> None:
             for disk in owners.pids():
                 with owners.using(disk) as stack:
                     stack.settle(upkeep)
-            _merge(owners.local.disks.replication.secondaries._mirrors.values())
 
         for idle, _ in rounds.values():
             idle.acquire()

@@ -13,12 +13,14 @@ from pathlib import Path
 from random import Random
 
 from lucos.actors.disks import LocalDisk
+from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.disks.nbd import protocol as nbd
 from lucos.disks.service import control
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.peers import Peer
 from lucos.images.stores.addresses import open_store
+from lucos.images.stores.wire import Certificates
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.storage import protocol
 from lucos.storage.settings import ServiceSettings
@@ -35,12 +37,15 @@ daemon.main()
 
 
 class Service:
-    def __init__(self, folder: Path, name: str, changes: str = "") -> None:
+    def __init__(self, folder: Path, name: str, changes: str = "", tls: bool = False) -> None:
         with socket.create_server(("127.0.0.1", 0)) as probe:
             self.peer = Peer(name, *probe.getsockname())
         guests, store = folder / name / "guests", str(folder / "store")
+        files = (
+            Certificates(folder / "ca.pem", *issue_certificate(folder, name, ["127.0.0.1"])) if tls else None
+        )
         self.settings = ServiceSettings(
-            name, guests, folder / f"{name}.nbd", "127.0.0.1", self.peer.port, (store,)
+            name, guests, folder / f"{name}.nbd", "127.0.0.1", self.peer.port, (store,), certificates=files
         )
         self._program = PROGRAM.format(changes)
         self.start()
@@ -98,12 +103,14 @@ def write(guest: Client, block: int, value: int) -> None:
 
 
 @contextmanager
-def services(folder: Path, number: int, changes: str = "") -> Iterator[list[Service]]:
+def services(folder: Path, number: int, changes: str = "", *, tls: bool = False) -> Iterator[list[Service]]:
     with closing(Blobs([open_store(str(folder / "store"))])) as blobs, blobs.protecting():
         blobs.write(blob := blobs.create(), 0, IMAGE)
         Catalogue(blobs).add("base", blob)
+    if tls:
+        create_authority(folder)
     with ExitStack() as stack:
-        found = [stack.enter_context(closing(Service(folder, f"h{n}", changes))) for n in range(number)]
+        found = [stack.enter_context(closing(Service(folder, f"h{n}", changes, tls))) for n in range(number)]
         for each in found:
             each.ask(protocol.Know([it.peer for it in found if it is not each]))
         yield found

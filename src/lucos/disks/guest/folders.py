@@ -130,6 +130,11 @@ class DiskFolder:
             return None
 
     @property
+    def vm(self) -> str:
+        """Names its worker. An earlier release's disk may count as a VM of its own."""
+        return self.record.policy.group or self.record.volume or self.name
+
+    @property
     def fresh(self) -> bool:
         return self.record.fresh
 

@@ -73,7 +73,7 @@ class GuestDisks(ServedDisks):
         """Reopen the disks that the previous process served. Other hosts reach this one at `address`.
 
         With `peers`, hosts read images from each other. `copy_bytes_s` throttles disk migration.
-        A worker has only the `owned` disks, and uses the service's `pools` and `replicas`.
+        A worker has only the `owned` disks and its `replicas`, and uses the service's `pools`.
         """
         super().__init__(
             folder,

@@ -122,8 +122,7 @@ class MigrationDestination:
             here = secondaries.create_diskless(frozen.shared, frozen.base, folder.record.policy.pool)
         if here and secondaries.has(here):
             base, epoch, own = self._disks.creator.succeed(folder, frozen)
-            if not folder.exists:  # else an earlier try has promoted it, and failed to open it
-                (folder.path / DISK).unlink(missing_ok=True)
+            (folder.path / DISK).unlink(missing_ok=True)
             try:
                 folder.update(pool=secondaries.pin(here).pool)
                 lacking = frozen.handover if frozen.in_step else None

@@ -45,11 +45,9 @@ class _Outdated(Exception):
 
 
 class PoolMover:
-    def __init__(self, disks: ServedDisks, *, replicas: bool = True) -> None:
+    def __init__(self, disks: ServedDisks) -> None:
         self._disks, self._table = disks, disks.pools
-        self._kinds: tuple[Residents, ...] = (DiskResidents(disks),)
-        if replicas:
-            self._kinds += (disks.replication.secondaries,)
+        self._kinds: tuple[Residents, ...] = (DiskResidents(disks), disks.replication.secondaries)
         self._progress: dict[str, str] = {}
         self._failed: dict[str, tuple[str, float]] = {}  # why, and when to try again
         self._changing, self._closing = Lock(), Event()
@@ -92,11 +90,11 @@ class PoolMover:
     def progress(self) -> dict[str, str]:
         return dict(self._progress)
 
-    def move(self, disk: str, key: str) -> None:
-        """Move one disk, if it still belongs in the pool `key`."""
+    def move(self, root: Path, name: str, key: str) -> None:
+        """Move one disk or replica of this process, if it still belongs in the pool `key`."""
         try:
             with suppress(_Outdated):
-                self._move(self._kinds[0], self._disks.folder(disk), key)
+                self._move(*self._find(root, name), key)
         finally:
             self._progress = {name: it for name, it in self._progress.items() if it.startswith("waits")}
 
@@ -152,6 +150,12 @@ class PoolMover:
 
     def _all(self) -> Iterator[tuple[Residents, DiskFolder]]:
         return ((kind, folder) for kind in self._kinds for folder in kind.folders())
+
+    def _find(self, root: Path, name: str) -> tuple[Residents, DiskFolder]:
+        for kind, folder in self._all():
+            if (folder.root, folder.name) == (root, name):
+                return kind, folder
+        raise _Outdated
 
     def _listed(self) -> Iterator[tuple[Residents, DiskFolder]]:
         """Like `_all`, but it may include disks of other processes."""

@@ -73,7 +73,7 @@ class Follower:
         """The replica is known to need no data."""
         self.awaited = False
         """The migration source's copy, which becomes a replica once this host has the whole disk."""
-        self.precopy_of = ""
+        self.precopy_of = self.vm = ""
         """See `Opening`."""
         self.error: BaseException | None = None
         self.failures = 0
@@ -146,6 +146,7 @@ class Follower:
                 pool=self.remote.pool,
                 precopy_of=self.precopy_of,
                 atomic=self.asynchronous,
+                vm=self.vm,
             )
             with proven(mirror.local.folder) as shared:
                 link = Link(self.remote, replace(opening, shared=shared))

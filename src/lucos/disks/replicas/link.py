@@ -42,12 +42,8 @@ class Link:
         self._connections: set[Connection] = set()
         self._spare: deque[Connection] = deque()
         self.broken = self.in_sync = False
+        self.opened = remote.open(opening)
         self._stream = self.borrow()
-        try:
-            self.opened = remote.open(self._stream, opening)
-        except BaseException:
-            self._stream.close()
-            raise
         self.root = self.opened.root
         self.replay_bytes = 0
         """What is left to send while the replica gets older seals, and therefore no changes of the guest."""
@@ -145,7 +141,7 @@ class Link:
         """A connection for the caller alone, until it is given back or discarded."""
         if connection := self._take_spare():
             return connection
-        connection = self._remote.connect()
+        connection = self._remote.connect(self.opened.route)
         self._connections.add(connection)
         if self.broken:
             self.discard(connection)

@@ -75,6 +75,8 @@ class Neighbours(Protocol):
         """Whether `nearest` is known yet."""
 
     def nearest(self) -> list[Peer]: ...
+    def vm_of(self, disk: str) -> str: ...
+
     def reach(self, address: str) -> Dialler: ...
 
 
@@ -680,7 +682,9 @@ class Primary:
 
     def _new(self, replica: str, node: str, address: str) -> Follower:
         remote = RemoteReplica(self._neighbours.reach(address), replica, self.policy.pool)
-        return Follower(self.mirror, node, address, remote, self._wake.set)
+        follower = Follower(self.mirror, node, address, remote, self._wake.set)
+        follower.vm = self._neighbours.vm_of(self.mirror.local.folder.name)
+        return follower
 
     def _create(self, node: str, address: str, rate_bytes_s: float, *, replica: bool) -> Follower:
         """Create a replica and its follower, and start sending all uncommitted chunks."""

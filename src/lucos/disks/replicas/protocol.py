@@ -75,6 +75,8 @@ class Opening(msgspec.Struct, frozen=True):
     """The disk, if the copy only serves its migration. A new one replaces earlier copies of that disk."""
     atomic: bool = False
     """A failover before the resync ends gets the replica's last consistent state."""
+    vm: str = ""
+    """Names the worker for the session. Release 0.4.0 sends none, and is served by the service itself."""
 
 
 @ready
@@ -84,6 +86,8 @@ class Opened(msgspec.Struct, frozen=True):
     root: bytes
     seals: frozenset[str] = frozenset()
     diskless: bool = False
+    route: int = 0
+    """For the session's connections; see `wire.ROUTE`."""
 
 
 @ready
@@ -175,14 +179,15 @@ class RemoteReplica:
         self.pool = pool
         self.id = replica
 
-    def connect(self) -> Connection:
-        connection = self._dialler.connect()
+    def connect(self, route: int = 0) -> Connection:
+        connection = self._dialler.connect(route)
         connection.set_timeout(STALLED_S)
         connection.watch(True, DEAD_S)
         return connection
 
-    def open(self, connection: Connection, opening: Opening) -> Opened:
-        answer = self._ask(connection, Op.REPLICA_OPEN, opening)
+    def open(self, opening: Opening) -> Opened:
+        with closing(self.connect()) as connection:
+            answer = self._ask(connection, Op.REPLICA_OPEN, opening)
         return msgspec.msgpack.decode(answer.removeprefix(OPENED), type=Opened)
 
     def probe(self, probe: Probe) -> None:

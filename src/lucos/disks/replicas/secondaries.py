@@ -1,4 +1,11 @@
-"""The replicas that this host keeps of other hosts' disks."""
+"""The replicas that this host keeps of other hosts' disks.
+
+1. One process owns each replica. Others only read its files.
+2. The service creates a replica, and gives it to the worker of its VM for a session.
+3. A process that promotes, commits or drops a replica takes it first, which ends its session.
+4. Other work runs in the owner, while the session continues.
+5. A replica whose session is silent returns to the service, which sweeps it.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +15,10 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import takewhile
+from operator import methodcaller
 from pathlib import Path
 from time import monotonic
+from typing import Protocol, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -53,6 +62,7 @@ from lucos.disks.replicas.protocol import (
     Probe,
     Sealing,
     new_id,
+    number_of,
 )
 from lucos.disks.replicas.session import (
     BUFFER_BYTES,
@@ -66,6 +76,7 @@ from lucos.disks.replicas.session import (
     undo_seal,
 )
 from lucos.disks.replicas.state import forget_state
+from lucos.disks.state.ownership import NotOwned, Ownership
 from lucos.disks.state.record import DiskRecord
 from lucos.images.blobs import Blobs, Version
 from lucos.images.drive import measure_drive
@@ -79,9 +90,26 @@ PAUSED_S = 10.0
 """A pre-copy that is silent for this long yields its space."""
 PINNED_S = 60.0
 """How long a replica stays in its pool for a promotion that has been announced."""
+TAKES_MAX = 5
+"""How often a process takes a replica that others take away again before it has the lock."""
 _CATCHING_UP = "it was catching up, so it is not the disk as it was at any one time"
 _SETTINGS = MirrorSettings(learn=False)
 _ID = re.compile(r"[0-9a-f]{16}")
+
+T = TypeVar("T")
+
+
+class Processes(Protocol):
+    """The service and its workers. Calls raise `ConnectionError` if a worker dies or is silent."""
+
+    def take(self, replica: str, vm: str) -> None:
+        """Move a replica to the worker of `vm`; "" stands for the service."""
+
+    def run(self, replica: str, work: Callable[[Secondaries], T], vm: str = "") -> T:
+        """Run `work` in the replica's owner. With `vm`, the replica moves to that worker first."""
+
+    def paused(self) -> list[str]:
+        """`Secondaries.paused` of all workers."""
 
 
 def lie_apart(replicas: Path, disks: Path) -> bool:
@@ -94,19 +122,19 @@ class Secondaries:
 
     A replica becomes a disk below `disks` by a rename, which Linux does only within one file system.
     Like a disk, a replica in another pool has its record in `folder`.
+    The worker of `vm` has only the replicas that it adopts.
     """
 
-    def __init__(self, folder: Path, disks: Path, blobs: Blobs, pools: PoolTable) -> None:
+    def __init__(self, folder: Path, disks: Path, blobs: Blobs, pools: PoolTable, vm: str = "") -> None:
         folder.mkdir(mode=0o700, exist_ok=True)
         self.root = folder
         self._disks = disks
         self._blobs = blobs
         self._pools = pools
-        self._known = {name: DiskFolder(folder, name) for name in disk_names(folder) if _ID.fullmatch(name)}
+        self._vm, self.owned = vm, Ownership(others=not vm)
+        self.processes: Processes | None = None
+        self._known: dict[str, DiskFolder] = {}
         self._pinned_s: dict[str, float] = {}
-        for known in self._known.values():
-            if pools.problem(known.record.pool):
-                known.update(pool_was_lost=True, best_effort=True)
         self.locks = DiskLocks()
         self._mirrors: dict[str, Secondary] = {}
         self._sessions: dict[str, Session] = {}
@@ -115,14 +143,65 @@ class Secondaries:
         """Set whenever a replica is deleted or promoted, so that the caller refreshes its list."""
         self.leaves = False
         """This host is about to leave the cluster, so it accepts no new replicas."""
-        self.handlers: dict[int, Handler] = {
-            Op.REPLICA_OPEN: handler(self._open_session),
+        self.session_handlers: dict[int, Handler] = {
             Op.REPLICA_WRITE: partial(receive_batch, self._session),
             Op.REPLICA_DIGESTS: handler(self._digests),
             Op.REPLICA_READ: handler(self._read_blocks),
+        }
+        self.handlers: dict[int, Handler] = {
+            **self.session_handlers,
+            Op.REPLICA_OPEN: handler(self._open_session),
             Op.REPLICA_COMMIT: handler(self._commit),
             Op.REPLICA_DROP: handler(lambda frame, _: self.drop(frame.key)),
         }
+        for replica in () if vm else self.ids():
+            self.adopt(replica)
+
+    def adopt(self, replica: str, *, reopen: bool = False) -> None:  # noqa: ARG002
+        """This and the next two methods are as in `ServedDisks`. Only its primary reopens a replica."""
+        with self.locks.held(replica):
+            self.owned.change(replica, owned=True)
+            if not (entry := self._entry(replica)).has_files:
+                self.gone = True
+                return
+            self._known[replica] = entry
+            if self._pools.problem(entry.record.pool):
+                entry.update(pool_was_lost=True, best_effort=True)
+
+    def disown(self, replica: str) -> bool:
+        with self.locks.held(replica):
+            entry, was_open = self._entry(replica), replica in self._mirrors
+            if was_open and self._pools.hangs(entry.record.pool):
+                raise StoreFailed(self._pools.problem(entry.record.pool))
+            if entry.record.pool_was_lost:
+                entry.persist()
+            self._close(replica)
+            entry.disowned = True
+            self.owned.change(replica, owned=False)
+            self._known.pop(replica, None)
+            self._pinned_s.pop(replica, None)
+            return was_open
+
+    def is_resting(self, replica: str) -> bool:
+        return self._is_silent(replica) and not self._is_pinned(replica)
+
+    def in_owner(self, replica: str, work: Callable[[Secondaries], T]) -> T:
+        """Run `work`, which is pickled, in the process that owns the replica."""
+        if self.processes is not None and replica not in self.owned:
+            return self.processes.run(replica, work)
+        return work(self)
+
+    @contextmanager
+    def _held(self, replica: str) -> Iterator[None]:
+        """Own and lock a replica."""
+        for _ in range(TAKES_MAX):
+            with self.locks.held(replica):
+                if replica in self.owned:
+                    yield
+                    return
+            assert self.processes is not None
+            self.processes.take(replica, self._vm)
+        raise NotOwned(replica)
 
     def probe(self, replica: str, probe: Probe) -> None:
         """See `Probe`."""
@@ -169,21 +248,31 @@ class Secondaries:
     def ids(self) -> set[str]:
         return set(filter(_ID.fullmatch, disk_names(self.root)))
 
+    def all_folders(self) -> list[DiskFolder]:
+        """Also those of other processes."""
+        return [*map(self._entry, sorted(self.ids()))]
+
     def place(self, replica: str, pool: str) -> None:
         """Record the pool that a replica belongs in. Raises `NoObject` if this host lacks that pool."""
+        self.in_owner(replica, methodcaller("_place", replica, pool))
+
+    def _place(self, replica: str, pool: str) -> None:
         self._entry(replica).update(policy=Policy(pool=pool), best_effort=True)
         self._choose(pool)
 
     def pin(self, replica: str) -> DiskRecord:
         """Keep a replica in its pool, as it is about to become a disk. Returns its record."""
-        with self.locks.held(replica):
+        return self.in_owner(replica, partial(Secondaries._pin, replica=replica))
+
+    def _pin(self, replica: str) -> DiskRecord:
+        with self._held(replica):
             self._existing(replica)
             self._pinned_s[replica] = monotonic() + PINNED_S
             return self._entry(replica).record
 
     def in_place(self, replica: str, record: DiskRecord) -> DiskRecord:
-        """`pin` a replica, and give its pool to the `record` of the disk that it becomes."""
-        mine = self.pin(replica)
+        """Take and `pin` a replica, and give its pool to the `record` of the disk that it becomes."""
+        mine = self._pin(replica)
         return replace(record, pool=mine.pool, policy=mine.policy)
 
     def folders(self) -> list[DiskFolder]:
@@ -197,9 +286,7 @@ class Secondaries:
         folder = self._folder(name)
         if self.is_diskless(name) and self._is_silent(name):  # nothing would replace it
             return "its disk to start, or to be stored"
-        if monotonic() < self._pinned_s.get(name, 0.0) or any(
-            it.stat().st_nlink > 1 for it in folder.glob(f"{DISK}*")
-        ):
+        if self._is_pinned(name) or any(it.stat().st_nlink > 1 for it in folder.glob(f"{DISK}*")):
             return "a migration"
         if self.precopy_of(name):
             return "" if self._is_silent(name) else "a migration"
@@ -219,7 +306,9 @@ class Secondaries:
         """Lock and open a replica that has data. Its session continues."""
         with self.locks.held(replica), _failing():
             self._existing(replica)
-            if self.is_diskless(replica) or monotonic() < self._pinned_s.get(replica, 0.0):
+            if replica not in self.owned:
+                raise NotOwned(replica)
+            if self.is_diskless(replica) or self._is_pinned(replica):
                 raise Refused("it is diskless, or is being promoted")
             opened = self._mirrors.get(replica)
             with nullcontext(opened) if opened else self._alone(replica, 0) as mirror:
@@ -266,20 +355,21 @@ class Secondaries:
         """Create a diskless replica, and return its id; "" if this host does not see the disk."""
         if not self._shared_key(location, pool):
             return ""
-        self._create(replica := new_id(), base, 0, pool)
-        with self.locks.held(replica), _failing():
+        replica = new_id()
+        self.in_owner(replica, methodcaller("_create", replica, base, 0, pool))
+        with self._held(replica), _failing():
             self._make_diskless(replica, location, base)
         return replica
 
     def demote(self, folder: DiskFolder, replica: str) -> None:
         """Make the closed mirror in `folder` a replica."""
-        with _failing():
+        with self._held(replica), _failing():
             rename_durably(
                 folder.path, self._register(replica, folder.record.pool, folder.record.policy.pool)
             )
 
     def drop(self, replica: str) -> None:
-        with self.locks.held(replica):
+        with self._held(replica):
             entry = self._entry(replica)
             folder, key = entry.path, entry.record.pool
             self._close(replica)
@@ -295,7 +385,7 @@ class Secondaries:
 
     def drop_idle(self, replica: str) -> None:
         with self.locks.held(replica):
-            if replica not in self._mirrors:
+            if replica in self.owned and replica not in self._mirrors:
                 self.drop(replica)
 
     def idle_chains(self) -> dict[str, Chain]:
@@ -322,7 +412,7 @@ class Secondaries:
                 with self.locks.held(replica):
                     if self._is_silent(replica):
                         self._close(replica)
-        idle = {*self.ids(), *self._known} - self._mirrors.keys()
+        idle = {it for it in (*self.ids(), *self._known) if it in self.owned and it not in self._mirrors}
         before, unwanted = self._unwanted_s, idle.difference(wanted()) if idle else set()
         self._unwanted_s = {replica: before.get(replica, now_s) for replica in unwanted}
         counted = []
@@ -346,10 +436,14 @@ class Secondaries:
 
     def paused_precopies(self, key: str = "") -> dict[str, int]:
         """Their sizes in a pool. They count as free space, or a copy would block its own resumption."""
+        paused = {*self.paused(), *(self.processes.paused() if self.processes else ())}
+        idle = (it for it in map(self._entry, paused) if it.record.pool == key)
+        return {it.name: allocated_bytes(it.path) for it in idle if self.precopy_of(it.name)}
+
+    def paused(self) -> list[str]:
         since_s = monotonic() - PAUSED_S
         active = {replica for replica, session in [*self._sessions.items()] if session.used_s > since_s}
-        idle = (it for it in self.folders() if it.record.pool == key and it.name not in active)
-        return {it.name: allocated_bytes(it.path) for it in idle if self.precopy_of(it.name)}
+        return [it for it in [*self._known] if it not in active]
 
     def _closable(self) -> list[str]:
         return [it for it in [*self._mirrors] if not self._pools.hangs(self._entry(it).record.pool)]
@@ -373,26 +467,37 @@ class Secondaries:
             if opening.precopy_of and not shared:
                 with _failing():
                     write_durably(self._folder(replica) / PRECOPY, opening.precopy_of.encode())
+        begin = partial(Secondaries._open_here, replica=replica, opening=opening, shared=shared)
+        if self.processes and opening.vm:
+            self.in_owner(replica, methodcaller("_check_writable", replica))  # before a worker starts
+            opened = replace(self.processes.run(replica, begin, opening.vm), route=number_of(replica))
+        else:
+            opened = begin(self)
+        return OPENED + msgspec.msgpack.encode(opened)
+
+    def _check_writable(self, replica: str) -> None:
         with self.locks.held(replica), _failing():
             if (self._existing(replica) / FENCED).exists():
                 raise NoObject("the replica takes no more writes")
+
+    def _open_here(self, replica: str, opening: Opening, shared: str) -> Opened:
+        with self._held(replica), _failing():
+            self._check_writable(replica)
             if opening.shared and shared and shared == self._entry(replica).record.pool:
                 self._make_diskless(replica, opening.shared, opening.base)
                 self._begin_session(replica, opening)
-                return OPENED + msgspec.msgpack.encode(
-                    Opened(opening.base.root, opening.seals, diskless=True)
-                )
+                return Opened(opening.base.root, opening.seals, diskless=True)
             if shared or self.is_diskless(replica):
                 raise NoObject("the disk has moved into or out of a shared pool")
             return self._begin_session(replica, opening)
 
     def _drop_precopies(self, disk: str) -> None:
         """The source starts anew, so it no longer knows what these copies lack."""
-        for replica in [*self._known] if disk else ():
+        for replica in self.ids() if disk else ():
             if self.precopy_of(replica) == disk:
                 self.drop(replica)
 
-    def _begin_session(self, replica: str, opening: Opening) -> bytes:
+    def _begin_session(self, replica: str, opening: Opening) -> Opened:
         with self._alone(replica, opening.size_bytes) as mirror:
             if not (mirror.local.folder / PARTIAL).exists():
                 if seal := new_id() if opening.atomic and (mirror.local.folder / COUNTED).exists() else "":
@@ -401,7 +506,7 @@ class Secondaries:
             self._entry(replica).update(policy=Policy(pool=opening.pool), best_effort=True)
             session = self._sessions[replica] = Session(opening.session, mirror)
             session.seal(Sealing(opening.seals))
-            return OPENED + msgspec.msgpack.encode(Opened(mirror.base.root, mirror.seals.lasting))
+            return Opened(mirror.base.root, mirror.seals.lasting)
 
     def _create(self, replica: str, base: Version, size_bytes: int, pool: str) -> None:
         if self.leaves:
@@ -418,7 +523,7 @@ class Secondaries:
             free_bytes += freed_bytes
         if size_bytes >= free_bytes:
             raise Refused(f"its drive has space for {amount(free_bytes)}, not for {amount(size_bytes)}")
-        with self.locks.held(replica), _failing():
+        with self._held(replica), _failing():
             snapshot = self._blobs.snapshot(base)
             folder = self._register(replica, key, pool)
             mirror = Secondary.create(folder, self._blobs, snapshot, _SETTINGS, own=False)
@@ -456,7 +561,7 @@ class Secondaries:
     @contextmanager
     def _with_data(self, replica: str, size_bytes: int) -> Iterator[Secondary]:
         """Like `_alone`. A diskless replica ends its session, and only then gets the data of its disk."""
-        with self.locks.held(replica), _failing():
+        with self._held(replica), _failing():
             folder, entry = self._existing(replica), self._entry(replica)
             if not self.is_diskless(replica):
                 with self._alone(replica, size_bytes) as mirror:
@@ -548,6 +653,9 @@ class Secondaries:
             raise StoreFailed("the session has ended")
         return session
 
+    def _is_pinned(self, replica: str) -> bool:
+        return monotonic() < self._pinned_s.get(replica, 0.0)
+
     def _is_silent(self, replica: str) -> bool:
         session = self._sessions.get(replica)
         return session is None or monotonic() - session.used_s > SILENT_S
@@ -585,7 +693,10 @@ class Secondaries:
     def _entry(self, replica: str) -> DiskFolder:
         if not _ID.fullmatch(replica):
             raise StoreFailed(f"{replica!r} is not the id of a replica")
-        return self._known.get(replica) or DiskFolder(self.root, replica)
+        if not (entry := self._known.get(replica)):
+            entry = DiskFolder(self.root, replica)
+            entry.disowned = replica not in self.owned
+        return entry
 
     def _existing(self, replica: str) -> Path:
         if not self.has(replica):

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from lucos.common.errors import LucError, Refused
 from lucos.compat.disk_journals import Journals
+from lucos.disks.guest.folders import DiskFolder
 from lucos.disks.guest.generations import Generations, Journal
 from lucos.disks.migration.disk_transfer import Frozen, Hosts
 from lucos.disks.mirrors import Mirror
@@ -47,7 +48,7 @@ log = logging.getLogger(__name__)
 
 
 class HostReplicas(NamedTuple):
-    """The parts of `Replication` that only one process of a host may have."""
+    """A worker's parts of `Replication`: its own replicas, and the service's recovery."""
 
     secondaries: Secondaries
     recovery: Recovery
@@ -118,6 +119,9 @@ class Replication:
         return self.reach(self.address_of(record.node, record.address))
 
     # --- This host's disks ------------------------------------------------------------------------------
+
+    def vm_of(self, disk: str) -> str:
+        return DiskFolder(self._folder, disk).vm
 
     def replicate(
         self, disk: str, mirror: Mirror, holder: Holder | None, policy: Policy, inherited: State | None = None
@@ -249,7 +253,7 @@ class Replication:
 
     def check_recorded(self) -> None:
         """Raise `Refused` if the registry has lost the record of a replica, so no host would hand it over."""
-        here = (it for it in self.secondaries.folders() if self.secondaries.has(it.name))
+        here = (it for it in self.secondaries.all_folders() if self.secondaries.has(it.name))
         lost = {it.name for it in here if (it.path / COUNTED).exists()}
         if lost and lost - self.lives.witnesses(self.node) - {it.replica for it in self.lives.journals()}:
             raise Refused(
@@ -302,7 +306,7 @@ class Replication:
         self._closing.set()
         if self._thread.ident:
             self._thread.join()
-            self.secondaries.close()
+        self.secondaries.close()
 
     def _run(self) -> None:
         while not self._closing.wait(SWEEP_S):

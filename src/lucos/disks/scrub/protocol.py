@@ -7,6 +7,7 @@ import zlib
 from collections.abc import Callable, Container
 from concurrent.futures import Future, wait
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from threading import Thread
 from time import monotonic
@@ -77,6 +78,7 @@ class Rewrite(msgspec.Struct, frozen=True, tag=True):
 
 
 _REQUESTS = msgspec.msgpack.Decoder(Compare | Fetch | Rewrite)
+_tokens = WeakKeyDictionary[object, str]()
 
 
 class ReplicaFailed(LucError):
@@ -135,44 +137,50 @@ class ScrubServer:
 
     def __init__(self, secondaries: Secondaries, disks: Path, moving: Callable[[], Container[str]]) -> None:
         self._secondaries, self._disks, self._moving = secondaries, disks, moving
-        self._tokens = WeakKeyDictionary[object, str]()
         self.handlers: dict[int, Handler] = {Op.REPLICA_SCRUB: handler(self._answer)}
 
     def _answer(self, frame: Frame, payload: bytearray) -> bytes:
         request: Compare | Fetch | Rewrite = _REQUESTS.decode(_unpack(payload))
         if frame.key in self._moving():
             raise Refused("it is moving to another pool")
-        with self._secondaries.visited(frame.key) as (mirror, session):
-            reader, token = DriveReader(mirror), self._tokens.setdefault(session or mirror, new_id())
-            if (request.first if isinstance(request, Compare) else request.chunk) < 0:
-                raise Refused("a chunk is not in the disk")
-            answer: Compared | Fetched | bool
-            match request:
-                case Compare():
-                    answer = self._compare(frame.key, reader, request)
-                case Fetch():
-                    answer = Fetched(_read(reader, request.chunk).get(request.seal), token)
-                case Rewrite():
-                    if answer := request.token == token:
-                        with mirror.local.layers.lock:
-                            reader.rewrite(request.chunk, request.seal, request.blocks)
-                        note_repair(self._disks, mirror.local.folder)
-            reader.check()
-        return _pack(answer)
+        return self._secondaries.in_owner(frame.key, partial(_perform, self._disks, frame.key, request))
 
-    def _compare(self, replica: str, reader: DriveReader, request: Compare) -> Compared:
-        local, until_s, answer = reader.mirror.local, monotonic() + ANSWER_S, Compared(request.end)
-        for chunk in range(request.first, min(request.end, local.chunks)):
-            if not local.layers.present[chunk]:
-                continue
-            found, wanted = _read(reader, chunk), request.present.get(chunk, {})
-            masks = {seal: it.present & wanted[seal] for seal, it in found.items() if seal in wanted}
-            answer.common[chunk] = {seal: (mask, found[seal].digest(mask)) for seal, mask in masks.items()}
-            if damaged := [seal for seal, it in found.items() if it.is_damaged]:
-                answer.damaged[chunk] = damaged
-            if monotonic() >= until_s or self._secondaries.locks.is_wanted(replica):
-                return msgspec.structs.replace(answer, end=chunk + 1)
-        return answer
+
+def _perform(
+    disks: Path, replica: str, request: Compare | Fetch | Rewrite, secondaries: Secondaries
+) -> bytes:
+    with secondaries.visited(replica) as (mirror, session):
+        reader, token = DriveReader(mirror), _tokens.setdefault(session or mirror, new_id())
+        if (request.first if isinstance(request, Compare) else request.chunk) < 0:
+            raise Refused("a chunk is not in the disk")
+        answer: Compared | Fetched | bool
+        match request:
+            case Compare():
+                answer = _compare(secondaries, replica, reader, request)
+            case Fetch():
+                answer = Fetched(_read(reader, request.chunk).get(request.seal), token)
+            case Rewrite():
+                if answer := request.token == token:
+                    with mirror.local.layers.lock:
+                        reader.rewrite(request.chunk, request.seal, request.blocks)
+                    note_repair(disks, mirror.local.folder)
+        reader.check()
+    return _pack(answer)
+
+
+def _compare(secondaries: Secondaries, replica: str, reader: DriveReader, request: Compare) -> Compared:
+    local, until_s, answer = reader.mirror.local, monotonic() + ANSWER_S, Compared(request.end)
+    for chunk in range(request.first, min(request.end, local.chunks)):
+        if not local.layers.present[chunk]:
+            continue
+        found, wanted = _read(reader, chunk), request.present.get(chunk, {})
+        masks = {seal: it.present & wanted[seal] for seal, it in found.items() if seal in wanted}
+        answer.common[chunk] = {seal: (mask, found[seal].digest(mask)) for seal, mask in masks.items()}
+        if damaged := [seal for seal, it in found.items() if it.is_damaged]:
+            answer.damaged[chunk] = damaged
+        if monotonic() >= until_s or secondaries.locks.is_wanted(replica):
+            return msgspec.structs.replace(answer, end=chunk + 1)
+    return answer
 
 
 def _read(reader: DriveReader, chunk: int) -> dict[str, Reading]:

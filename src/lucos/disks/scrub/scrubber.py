@@ -19,6 +19,7 @@ from lucos.disks.mirrors.mirror import MirrorSettings
 from lucos.disks.pools.layout import is_shared
 from lucos.disks.pools.switch import recover
 from lucos.disks.replicas.follower import FAILURES
+from lucos.disks.replicas.secondaries import Secondaries
 from lucos.disks.scrub.checksums import HEAD, Checksums
 from lucos.disks.scrub.comparison import Comparison, Problems
 from lucos.disks.scrub.protocol import POLL_S, ReplicaFailed
@@ -192,6 +193,17 @@ def _add_checksums(reader: DriveReader, state: ScrubState, pace: _Pace) -> None:
     state.summed, state.summing = state.summing, frozenset()
 
 
+def _sum_replica(replica: str, secondaries: Secondaries) -> bool:
+    with suppress(_Yielded, Refused), secondaries.visited(replica) as (mirror, _):
+        reader, state = DriveReader(mirror), load(mirror.local.folder)
+        try:
+            _add_checksums(reader, state, _Pace(reader, partial(secondaries.locks.is_wanted, replica)))
+        finally:
+            save(mirror.local.folder, state)
+        return True
+    return False
+
+
 class Scrubber:
     """The host's schedule. `step` is `Scrubs.step` in the disk's process. `period_s` is 0 for no schedule.
 
@@ -220,7 +232,7 @@ class Scrubber:
         """Give each disk and replica a turn, if it needs one. Returns whether any has advanced."""
         root, advanced = self._disks.root, False
         turns = [(self._tend_disk, DiskFolder(root, name)) for name in disk_names(root)]
-        for tend, folder in (*turns, *((self._tend_replica, it) for it in self._secondaries.folders())):
+        for tend, folder in (*turns, *((self._tend_replica, it) for it in self._secondaries.all_folders())):
             try:
                 key = folder.record.pool
                 if not (self._closing.is_set() or is_shared(key) or self._disks.pools.problem(key)):
@@ -236,16 +248,8 @@ class Scrubber:
         return bool(due or self._lacks_checksums(folder, state)) and self._step(folder.name, self._period_s)
 
     def _tend_replica(self, folder: DiskFolder) -> bool:
-        if not self._lacks_checksums(folder, state := load(folder.path)):
-            return False
-        with suppress(_Yielded, Refused), self._secondaries.visited(folder.name) as (mirror, _):
-            reader, is_wanted = DriveReader(mirror), partial(self._secondaries.locks.is_wanted, folder.name)
-            try:
-                _add_checksums(reader, state, _Pace(reader, is_wanted))
-            finally:
-                save(folder.path, state)
-            return True
-        return False
+        due = self._lacks_checksums(folder, load(folder.path))
+        return due and self._secondaries.in_owner(folder.name, partial(_sum_replica, folder.name))
 
     def _lacks_checksums(self, folder: DiskFolder, state: ScrubState) -> bool:
         return bool(self._period_s and read_chain(folder.path).lasting - state.summed)

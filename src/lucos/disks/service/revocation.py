@@ -33,10 +33,14 @@ class RevokedCertificates:
             self.until = until
 
     def has(self, certificate: bytes) -> bool:
-        """Whether a certificate (DER) signed by the cluster's CA is revoked."""
-        if not self.until:
-            return False
-        read = x509.load_der_x509_certificate(certificate)
-        names = read.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
-        last = self.until.get(str(names[0].value)) if names else None
-        return last is not None and read.not_valid_before_utc.timestamp() <= last
+        return is_revoked(certificate, self.until)
+
+
+def is_revoked(certificate: bytes, until: Mapping[str, float]) -> bool:
+    """Whether a certificate (DER) signed by the cluster's CA is revoked."""
+    if not until:
+        return False
+    read = x509.load_der_x509_certificate(certificate)
+    names = read.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    last = until.get(str(names[0].value)) if names else None
+    return last is not None and read.not_valid_before_utc.timestamp() <= last

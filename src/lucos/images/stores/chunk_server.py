@@ -8,8 +8,7 @@ import socket
 import ssl
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from socketserver import BaseRequestHandler, ThreadingTCPServer
-from threading import Lock, Thread
+from threading import Lock, Thread, current_thread
 
 import msgspec
 
@@ -20,7 +19,7 @@ from lucos.images.stores.files import FileStore
 from lucos.images.stores.packs import index_key
 from lucos.images.stores.remote import VERIFY
 from lucos.images.stores.requests import InvalidRequest, check_request
-from lucos.images.stores.wire import AWAY, FULL, Answer, Certificates, Connection, Frame, Op
+from lucos.images.stores.wire import AWAY, FULL, ROUTE, ROUTED, Answer, Certificates, Connection, Frame, Op
 from lucos.model.host_port import at_port
 
 IDLE_S = 300.0
@@ -32,149 +31,103 @@ Handler = Callable[[Connection, Frame], None]
 """Reads a frame's payload and sends one answer. `NoObject` and `LucError` become error answers."""
 
 Void = Callable[[bytes], bool]
+Forward = Callable[[int, socket.socket], None]
 
 log = logging.getLogger(__name__)
 
 
-class ChunkServer:
-    """Serves frames at `host:port` until it is closed. Port 0 picks a free one: see `port`.
+class Clients:
+    """Serves the connections that it is given, until it is closed.
 
     Without `certificates`, clients are not authenticated. With them, `void` says whether a CA-signed
-    certificate (DER) is revoked.
+    certificate (DER) is revoked. `forward` passes a connection with a `ROUTE` to another process.
     """
 
     def __init__(
         self,
-        host: str,
-        port: int,
-        handlers: Mapping[int, Handler],
-        certificates: Certificates | None = None,
-        void: Void = lambda _: False,
-    ) -> None:
-        try:
-            self._server = _Server((host, port), handlers, certificates, void)
-        except OSError as error:
-            where = at_port(host, port)
-            raise Refused(f"cannot listen on {where} for other hosts: {error.strerror}") from None
-        self.port: int = self._server.server_address[1]
-        self._closing = False
-        self._thread = Thread(target=self._accept, name="chunks", daemon=True)
-        self._thread.start()
-
-    def close(self) -> None:
-        """Hang up on all clients; returns when no thread is left."""
-        self._closing = True
-        self._server.socket.shutdown(socket.SHUT_RDWR)
-        self._thread.join()
-        self._server.hang_up()
-        self._server.server_close()
-
-    def review(self) -> None:
-        """Disconnect clients whose certificates were revoked."""
-        self._server.hang_up_on_void()
-
-    def _accept(self) -> None:
-        while not self._closing:
-            self._server.handle_request()
-
-
-class _Server(ThreadingTCPServer):
-    allow_reuse_address = True
-    request_queue_size = 128
-
-    def __init__(
-        self,
-        address: tuple[str, int],
         handlers: Mapping[int, Handler],
         certificates: Certificates | None,
         void: Void,
+        forward: Forward | None = None,
     ) -> None:
-        self.handlers = handlers
-        self._void = void
-        self.context = certificates.context(ssl.Purpose.CLIENT_AUTH) if certificates else None
-        self._clients: dict[socket.socket, socket.socket] = {}
-        self._hung_up = False
+        self._handlers, self._void, self._forward = handlers, void, forward
+        self._context = certificates.context(ssl.Purpose.CLIENT_AUTH) if certificates else None
+        self._clients: dict[Thread, socket.socket] = {}
+        self._closing = False
         self._lock = Lock()
-        self.address_family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
-        super().__init__(address, _Session)
 
-    def verify_request(self, request: object, _client: object) -> bool:
-        """Enforce the connection limit, before a thread is started."""
-        assert isinstance(request, socket.socket)
-        with self._lock:
-            if len(self._clients) >= CONNECTIONS_MAX:
-                return False
-            self._clients[request] = request
-            return True
+    def let_in(self, sock: socket.socket) -> None:
+        thread = Thread(target=self._run, args=(sock,), name="chunks", daemon=True)
+        with self._lock, suppress(RuntimeError):  # no thread can start now
+            if len(self._clients) < CONNECTIONS_MAX and not self._closing:
+                thread.start()
+                self._clients[thread] = sock
+                return
+        sock.close()
 
-    def shutdown_request(self, request: object) -> None:
-        assert isinstance(request, socket.socket)
-        with self._lock:
-            self._clients.pop(request, None)
-        super().shutdown_request(request)
-
-    def handle_error(self, _request: object, client: object) -> None:
-        log.exception("an answer to %s failed", client)
-
-    def secure(self, request: socket.socket, context: ssl.SSLContext) -> ssl.SSLSocket:
-        """Wrap a client's socket in TLS, and track the new socket in its place."""
-        request.settimeout(IDLE_S)
-        with self._lock:
-            if self._hung_up:
-                raise ConnectionError("the server closes")
-            client = context.wrap_socket(request, server_side=True, do_handshake_on_connect=False)
-            self._clients[request] = client
-        try:
-            client.do_handshake()
-            if self._is_void(client):
-                raise ConnectionError("its host was removed from the cluster")
-        except BaseException:
-            client.close()
-            raise
-        return client
-
-    def _is_void(self, client: ssl.SSLSocket) -> bool:
-        certificate = client.getpeercert(binary_form=True)
-        return certificate is not None and self._void(certificate)
-
-    def hang_up_on_void(self) -> None:
+    def review(self) -> None:
+        """Disconnect clients whose certificates were revoked."""
         with self._lock:
             for client in self._clients.values():
                 with suppress(OSError, ValueError):  # it left, or has shown no certificate yet
                     if isinstance(client, ssl.SSLSocket) and self._is_void(client):
                         socket.socket.shutdown(client, socket.SHUT_RDWR)
 
-    def hang_up(self) -> None:
+    def close(self) -> None:
+        """Hang up on all clients; returns when no thread is left."""
         with self._lock:
-            self._hung_up = True
+            self._closing, threads = True, [*self._clients]
             for client in self._clients.values():
                 with suppress(OSError):
                     # The TLS socket's own method would discard its state.
                     socket.socket.shutdown(client, socket.SHUT_RDWR)
+        for thread in threads:
+            thread.join()
 
-
-class _Session(BaseRequestHandler):
-    server: _Server
-
-    def handle(self) -> None:
-        sock = self.request
+    def _run(self, sock: socket.socket) -> None:
+        address = ""
         try:
-            if self.server.context is not None:
-                sock = self.server.secure(sock, self.server.context)
-            connection = Connection(sock, IDLE_S)
-            while frame := connection.receive():
-                check_request(frame)
-                self._answer(connection, frame)
+            address = sock.getpeername()[0]
+            self._serve(Connection(sock, IDLE_S))
         except InvalidRequest as error:
-            log.warning("%s sent an invalid request: %s", self.client_address[0], error)
+            log.warning("%s sent an invalid request: %s", address, error)
         except OSError as error:
-            log.debug("%s: %s", self.client_address, error)
+            log.debug("%s: %s", address, error)
+        except Exception:
+            log.exception("an answer to %s failed", address)
         finally:
-            sock.close()
+            with self._lock:
+                self._clients.pop(current_thread()).close()
+
+    def _serve(self, connection: Connection) -> None:
+        if self._forward and connection.sock.recv(1, socket.MSG_PEEK) == bytes([ROUTED]):
+            self._forward(ROUTE.unpack(connection.read(ROUTE.size))[1], connection.sock)
+            return
+        if self._context:
+            connection = Connection(self._secure(connection.sock, self._context), IDLE_S)
+        while frame := connection.receive():
+            check_request(frame)
+            self._answer(connection, frame)
+
+    def _secure(self, sock: socket.socket, context: ssl.SSLContext) -> ssl.SSLSocket:
+        """Wrap a client's socket in TLS, and track the new socket in its place."""
+        with self._lock:
+            if self._closing:
+                raise ConnectionError("the server closes")
+            client = context.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
+            self._clients[current_thread()] = client
+        client.do_handshake()
+        if self._is_void(client):
+            raise ConnectionError("its host was removed from the cluster")
+        return client
+
+    def _is_void(self, client: ssl.SSLSocket) -> bool:
+        certificate = client.getpeercert(binary_form=True)
+        return certificate is not None and self._void(certificate)
 
     def _answer(self, connection: Connection, frame: Frame) -> None:
         try:
-            handler = self.server.handlers[frame.code]
+            handler = self._handlers[frame.code]
         except KeyError:
             raise ConnectionError(f"no operation {frame.code}") from None
         try:
@@ -185,6 +138,44 @@ class _Session(BaseRequestHandler):
             hint = error.hint if isinstance(error, LucError) else ""
             cause = FULL if isinstance(error, StoreFull) else AWAY if type(error) is StoreAway else 0
             connection.send(Answer.FAILED, offset=cause, payload=f"{error}\n{hint}".encode())
+
+
+class ChunkServer(Clients):
+    """Accepts its clients at `host:port`. Port 0 picks a free one: see `port`."""
+
+    def __init__(
+        self,
+        host: str,
+        port: int,
+        handlers: Mapping[int, Handler],
+        certificates: Certificates | None = None,
+        void: Void = lambda _: False,
+        forward: Forward | None = None,
+    ) -> None:
+        super().__init__(handlers, certificates, void, forward)
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        try:
+            self._listener = socket.create_server(
+                (host, port), family=family, backlog=CONNECTIONS_MAX, dualstack_ipv6=host == "::"
+            )
+        except OSError as error:
+            why = str(error.strerror).partition(" (")[0]  # the rest repeats the address
+            raise Refused(f"cannot listen on {at_port(host, port)} for other hosts: {why}") from None
+        self.port: int = self._listener.getsockname()[1]
+        self._thread = Thread(target=self._accept, name="chunks", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        self._closing = True
+        self._listener.shutdown(socket.SHUT_RDWR)
+        self._thread.join()
+        self._listener.close()
+        super().close()
+
+    def _accept(self) -> None:
+        while not self._closing:
+            with suppress(OSError):
+                self.let_in(self._listener.accept()[0])
 
 
 def handler(answer: Callable[[Frame, bytearray], bytes | None]) -> Handler:

@@ -38,6 +38,8 @@ UNSEEN_BYTES = 8 * 1024 * 1024
 """Limit on the memory allocated for a payload before any of it has arrived."""
 FRAME_BYTES_MAX = 1024 * 1024 * 1024
 """The size limit of a frame. Only the first version of a full 4 TiB image comes near it."""
+ROUTE, ROUTED = struct.Struct(">BQ"), 255
+"""A connection may begin, before TLS, with `ROUTED` and a number that names the process to serve it."""
 
 
 class Op(IntEnum):
@@ -382,10 +384,16 @@ class Dialler:
             connection.close()
         return None
 
-    def connect(self) -> Connection:
-        """Open a new connection, which the caller closes. Raises `OSError`."""
+    def connect(self, route: int = 0) -> Connection:
+        """Open a new connection, which the caller closes. Raises `OSError`.
+
+        A `route` must come from the other host, as release 0.4.0 knows none.
+        """
         sock = socket.create_connection(self._address, self._timeouts.connect_s)
         try:
+            if route:
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                sock.sendall(ROUTE.pack(ROUTED, route))
             if self._context:
                 sock = self._context.wrap_socket(sock, server_hostname=self._address[0])
             connection = Connection(sock, self._timeouts.stalled_s)

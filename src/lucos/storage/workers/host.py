@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import errno
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
 from threading import Lock
 from time import monotonic
 from typing import NamedTuple, Protocol, TypeVar
 
-from lucos.disks.guest.folders import DiskFolder
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.guest.locks import UPLOADS_MAX
-from lucos.disks.mirrors.handover import Handover
 from lucos.disks.nbd.io_shares import Shares
+from lucos.disks.service.revocation import RevokedCertificates
 from lucos.images.blobs import BlobSettings, Snapshot, Version
 from lucos.images.blobs.chunks import ChunkRef
 from lucos.images.blobs.standby import Standby
@@ -26,6 +24,8 @@ from lucos.storage.workers.link import LinkLost
 
 HOLDER_S, SHUN_S = 2.5, 30.0
 """A worker that takes longer than `HOLDER_S` to lend a chunk is not asked again for `SHUN_S`."""
+REPLICA = "replicas/"
+"""Precedes the id of a replica among the names of a worker's disks."""
 
 T = TypeVar("T")
 
@@ -50,6 +50,7 @@ class HostState(NamedTuple):
     site: str
     informed: bool
     has_shares: bool
+    revoked: Mapping[str, float]
 
 
 class Assignment(NamedTuple):
@@ -68,6 +69,7 @@ class Status(NamedTuple):
     bases: list[Version]
     resting: list[str]
     moves: dict[str, str]
+    paused_replicas: list[str]
 
 
 class Lender(Protocol):
@@ -83,6 +85,7 @@ class Host:
     disks: GuestDisks
     peers: Peers
     shares: Shares
+    revoked: RevokedCertificates
     uploads: Counter[int] = field(default_factory=Counter)
     """The workers' uploads of seals, by size class."""
     lock: Lock = field(default_factory=Lock)
@@ -91,7 +94,16 @@ class Host:
         (stores, settings, leaving), peers = self.disks.blobs.providers.in_use, self.peers
         informed = peers.informed  # first, as it vouches for the list
         infos = [*map(StoreInfo.of, stores)]
-        return HostState(infos, settings, leaving, peers.nearest(), peers.site, informed, self.shares.are_set)
+        return HostState(
+            infos,
+            settings,
+            leaving,
+            peers.nearest(),
+            peers.site,
+            informed,
+            self.shares.are_set,
+            self.revoked.until,
+        )
 
 
 class HostSession:
@@ -164,16 +176,6 @@ class HostSession:
     def _base(self, mirror: str, version: Version) -> Snapshot:
         base, fetched = self.blobs.snapshot(version), self.blobs.fetched
         return fetched.over(mirror, base) if fetched else base
-
-    # --- Replicas ---------------------------------------------------------------------------------------
-
-    def promote(
-        self, replica: str, folder: Path, base: Version, epoch: int, own: bool, lacking: Handover | None
-    ) -> None:
-        self.replication.secondaries.promote(replica, folder, base, epoch, own=own, lacking=lacking).close()
-
-    def demote(self, disk: str, replica: str) -> None:
-        self.replication.secondaries.demote(DiskFolder(self._host.disks.root, disk), replica)
 
     # --- Limits -----------------------------------------------------------------------------------------
 

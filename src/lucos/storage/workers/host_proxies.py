@@ -10,21 +10,15 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice
 from operator import attrgetter, methodcaller
-from pathlib import Path
 from threading import Event
 from time import monotonic
 from typing import Any
 
 from lucos.common.errors import OperationFailed
-from lucos.disks.guest.folders import DiskFolder
 from lucos.disks.guest.locks import DiskLocks, size_class
-from lucos.disks.mirrors import Mirror, MirrorSettings
-from lucos.disks.mirrors.base import FILE
-from lucos.disks.mirrors.handover import Handover
-from lucos.disks.mirrors.secondary import Secondary
+from lucos.disks.mirrors import Mirror
 from lucos.disks.nbd.io_shares import CONTEST_S, WAIT_MAX_S, Shares
-from lucos.disks.state.record import DiskRecord
-from lucos.images.blobs import Blobs, Snapshot, Version
+from lucos.images.blobs import Snapshot
 from lucos.images.blobs.chunks import ChunkRef
 from lucos.images.blobs.fetched import LeafSnapshot
 from lucos.images.blobs.integrity import intact
@@ -223,45 +217,6 @@ class PoolsProxy(_Forwarding):
 
     def has_failed(self, key: str) -> bool:
         return bool(key) and self._host.pools.has_failed(key)
-
-
-class SecondariesProxy(_Forwarding):
-    """The service promotes and closes a replica, and the worker opens it. A retry only opens it."""
-
-    def __init__(self, host: HostSession, blobs: Blobs) -> None:
-        super().__init__(host, host.replication.secondaries)
-        self._blobs = blobs
-        self._unopened: dict[str, DiskRecord] = {}
-
-    def has(self, replica: str) -> bool:
-        return replica in self._unopened or self._host.replication.secondaries.has(replica)
-
-    def pin(self, replica: str) -> DiskRecord:
-        return self._unopened.get(replica) or self._host.replication.secondaries.pin(replica)
-
-    def promote(
-        self,
-        replica: str,
-        folder: Path,
-        base: Version,
-        epoch: int,
-        *,
-        own: bool = True,
-        lacking: Handover | None = None,
-    ) -> Secondary:
-        record = self.pin(replica)
-        try:
-            if not (folder / FILE).exists():
-                self._host.promote(replica, folder, base, epoch, own, lacking)
-        finally:
-            if (folder / FILE).exists():
-                self._unopened[replica] = record
-        mirror = Secondary.open(folder, self._blobs, MirrorSettings(learn=False))
-        del self._unopened[replica]
-        return mirror
-
-    def demote(self, folder: DiskFolder, replica: str) -> None:
-        self._host.demote(folder.name, replica)
 
 
 class SharesProxy(Shares):

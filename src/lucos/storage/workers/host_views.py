@@ -20,6 +20,7 @@ from lucos.disks.replication.copy_counter import ConfiguredStore, CopyCounter
 from lucos.images.blobs import Version
 from lucos.model.vm.pools import PoolRow
 from lucos.model.vm.volume import NAMELESS
+from lucos.storage.workers.host import REPLICA
 from lucos.storage.workers.link import LinkLost
 from lucos.storage.workers.owners import Owners
 from lucos.storage.workers.routes import SILENT
@@ -104,26 +105,29 @@ class HostMover(PoolMover):
         with self._owners.steady():
             return super().pools(change)
 
+    def progress(self) -> dict[str, str]:
+        return dict.fromkeys(self._targets, "") | super().progress()
+
     def _listed(self) -> Iterator[tuple[Residents, DiskFolder]]:
-        yield from super()._listed()
-        yield from ((self._kinds[0], folder) for folder in self._owners.elsewhere())
+        disks, replicas = self._kinds[0], self._disks.replication.secondaries
+        yield from ((disks, folder) for folder in (*disks.folders(), *self._owners.elsewhere()))
+        yield from ((replicas, folder) for folder in replicas.all_folders())
 
     def _count(self, key: str) -> int:
         return [*self._targets.values()].count(key) + super()._count(key)
 
     def _move(self, kind: Residents, folder: DiskFolder, only_to: str | None = None) -> None:
-        if kind is not self._kinds[0]:
-            return super()._move(kind, folder, only_to)
+        prefix = "" if kind is self._kinds[0] else REPLICA
         try:
-            with self._owners.using(folder.name) as stack:
+            with self._owners.using(prefix + folder.name) as stack:
                 if stack is self._owners.local:
-                    return super()._move(kind, self._disks.folder(folder.name), only_to)
+                    return super()._move(*self._find(folder.root, folder.name), only_to)
                 with self._changing:  # the pool cannot be removed from here on
                     if not (to := self._destination(folder)):
                         return None
                     key = self._targets[folder.name] = self._table.choose(to)
                 self.retry_now(folder.name)
-                return stack.mover.move(folder.name, key)
+                return stack.mover.move(folder.root, folder.name, key)
         except LinkLost as error:
             raise OperationFailed(SILENT) from error
         finally:

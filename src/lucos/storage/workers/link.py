@@ -2,7 +2,7 @@
 
 The two share only an unnamed socket pair, which needs no writable drive and which nobody else can reach. They
 run the same code as the same user, so calls are pickled and have no versions. The pair carries descriptors:
-one connection for each concurrent call, and the sockets of NBD clients.
+one connection for each concurrent call, and the sockets of NBD clients and of replica sessions.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class Link:
                         thread = Thread(target=_answer, args=(sock, target), name="calls", daemon=True)
                         thread.start()
                         self._threads = [*filter(Thread.is_alive, self._threads), thread]
-                    except RuntimeError as error:
+                    except (RuntimeError, LucError) as error:
                         log.error("a call cannot be answered: %s", error)
                         sock.close()
 

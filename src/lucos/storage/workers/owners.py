@@ -2,6 +2,7 @@
 
 Only the owner opens a disk or writes its record. A disk changes owners as it survives a restart of the
 service: one process closes and forgets it, and then the other recovers it from its files.
+A replica counts as a disk here, named with `REPLICA`. It is stopped while its session is silent.
 """
 
 from __future__ import annotations
@@ -21,11 +22,13 @@ from typing import Any, TypeVar
 from lucos.common.errors import LucError
 from lucos.disks.guest.cloud_init_seeds import SEED
 from lucos.disks.guest.folders import DiskFolder, disk_names
+from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.nbd.handshake import Negotiation
+from lucos.disks.replicas.secondaries import Secondaries
 from lucos.images.blobs import Version
 from lucos.storage.disk_stack import DiskStack
 from lucos.storage.workers.fork_server import ForkServer
-from lucos.storage.workers.host import Host
+from lucos.storage.workers.host import REPLICA, Host
 from lucos.storage.workers.link import LinkLost
 from lucos.storage.workers.supervisor import Supervisor
 from lucos.storage.workers.worker import Worker
@@ -44,12 +47,10 @@ log = logging.getLogger(__name__)
 
 
 def disks_in_use(root: Path) -> dict[str, str]:
-    """The VM of each disk that is not stopped. An earlier release's disk may count as a VM of its own."""
+    """The VM of each disk that is not stopped."""
     root.mkdir(parents=True, exist_ok=True)
-    records = {name: DiskFolder(root, name).record for name in disk_names(root)}
-    return {
-        name: it.policy.group or it.volume or name for name, it in records.items() if not it.state.stopped
-    }
+    folders = (DiskFolder(root, name) for name in disk_names(root))
+    return {it.name: it.vm for it in folders if not it.ended}
 
 
 class Owners:
@@ -139,6 +140,10 @@ class Owners:
                 self._users -= used
                 self._used_s |= {disk: monotonic() for disk in disks if disk in self._owners}
 
+    def give(self, disk: str, vm: str) -> None:
+        """Move a disk to the running worker of `vm`, or with "" to the service."""
+        self._move(disk, self._workers[vm] if vm else None)
+
     def pass_client(self, export: str, sock: socket.socket, negotiation: Negotiation) -> bool:
         """Give an NBD client to the worker that owns its disk. Returns False if there is none."""
         disk = export.removesuffix(SEED)
@@ -157,10 +162,10 @@ class Owners:
     def steady(self) -> Iterator[list[str]]:
         """No disk changes owners within this context, except those yielded, whose change is stuck."""
         with self._changed:
-            while any(monotonic() < since_s + ANSWER_S for since_s in self._moving_s.values()):
+            while any(monotonic() < since_s + ANSWER_S for since_s in _disks(self._moving_s).values()):
                 self._changed.wait(1.0)
             self._lists += 1
-            stuck = [*self._moving_s]
+            stuck = [*_disks(self._moving_s)]
         try:
             yield stuck
         finally:
@@ -176,10 +181,10 @@ class Owners:
             self._late = {call: about for call, about in self._late.items() if not call.done()}
             missing = {it for it in self.workers() if (topic, it) in self._late.values()}
             asked: dict[Supervisor, list[str]] = {}
-            for disk, owner in self._owners.items():
+            for disk, owner in _disks(self._owners).items():
                 asked.setdefault(owner, []).append(disk)
             if self._ended.is_set():
-                return [], [*self._owners]
+                return [], [*_disks(self._owners)]
             calls = {
                 self._threads.submit(lambda each: ask(each.worker(), asked[each]), it): it
                 for it in asked.keys() - missing
@@ -193,7 +198,7 @@ class Owners:
                 else:
                     missing.add(worker)
                     self._late[call] = topic, worker
-            return answers, [disk for disk, owner in self._owners.items() if owner in missing]
+            return answers, [disk for disk, owner in _disks(self._owners).items() if owner in missing]
 
     def _worker_of(self, vm: str) -> Supervisor:
         if vm not in self._workers:
@@ -225,14 +230,15 @@ class Owners:
             log.warning("the stopped disk %s stays with its worker: %s", disk, error)
 
     def _move(self, disk: str, target: Supervisor | None, *, if_resting: bool = False) -> None:
-        is_new = not (disk in self._owners or DiskFolder(self._host.disks.root, disk).has_files)
+        exists = disk in self._owners or DiskFolder(self._host.disks.root, disk).has_files
+        is_listed = exists and not disk.startswith(REPLICA)
         with self._changed:
             self._changed.wait_for(lambda: disk not in self._moving_s)
             source = self._owners.get(disk)
             if source is target or (if_resting and self._users[disk]):
                 return
             self._moving_s[disk] = monotonic()
-            self._changed.wait_for(lambda: is_new or not self._lists)
+            self._changed.wait_for(lambda: not (is_listed and self._lists))
         try:
             self._transfer(disk, source, target, if_resting)
         finally:
@@ -245,11 +251,11 @@ class Owners:
     ) -> None:
         if source:
             source.worker()  # its start is counted by now
-        starts = self._starts[source]
-        with self._in_doubt(source) as stack:
-            if if_resting and not stack.disks.is_resting(disk):
+        starts, name = self._starts[source], disk.removeprefix(REPLICA)
+        with self._in_doubt(source, disk) as disks:
+            if if_resting and not disks.is_resting(name):
                 return
-            was_open = stack.disks.disown(disk)
+            was_open = disks.disown(name)
         with self._changed:
             if source and self._starts[source] != starts:  # the new process may have been given the disk
                 source.kill()
@@ -257,16 +263,25 @@ class Owners:
             self._owners.pop(disk, None)
             self._used_s.pop(disk, None)
             if target:
-                self._owners[disk] = target
-        with self._in_doubt(target) as stack:
-            stack.disks.adopt(disk, reopen=was_open and if_resting)
+                self._owners[disk], self._used_s[disk] = target, monotonic()
+        with self._in_doubt(target, disk) as disks:
+            disks.adopt(name, reopen=was_open and if_resting)
 
     @contextmanager
-    def _in_doubt(self, owner: Supervisor | None) -> Iterator[DiskStack]:
+    def _in_doubt(self, owner: Supervisor | None, disk: str) -> Iterator[GuestDisks | Secondaries]:
         """A worker that may have missed a change of its disks is replaced by one that gets the whole list."""
+        is_replica = disk.startswith(REPLICA)
+        # A worker may have asked for the replica and died. Its successor starts only after this call.
+        timeout_s = ANSWER_S if is_replica else None
         try:
-            yield owner.link(None).proxy(Worker).stack if owner else self.local
+            stack = owner.link(timeout_s).proxy(Worker).stack if owner else self.local
+            yield stack.disks.replication.secondaries if is_replica else stack.disks
         except LinkLost:
             if owner:
                 owner.kill()
             raise
+
+
+def _disks(by_name: dict[str, T]) -> dict[str, T]:
+    """Lists have no replicas, so they do not wait for them."""
+    return {name: it for name, it in by_name.items() if not name.startswith(REPLICA)}

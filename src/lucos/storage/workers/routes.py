@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import errno
+import socket
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import lru_cache, partial
 from typing import Any, TypeVar
 
 from lucos.common.errors import LucError, Unreachable
+from lucos.common.retries import Attempts, retry
 from lucos.disks.guest.folders import DiskFolder, Label
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.migration.crossing import Backlog
 from lucos.disks.migration.disk_transfer import Expected, Frozen, disk_handlers
 from lucos.disks.mirrors.seal_transfer import ChunkLayers
 from lucos.disks.nbd.faults import ExportHealth, Fault
-from lucos.disks.replicas.protocol import Probe, Promotion
+from lucos.disks.replicas.protocol import Probe, Promotion, id_of
+from lucos.disks.replicas.secondaries import Secondaries
 from lucos.disks.service.control import Operation, Request, request_operation
 from lucos.disks.state.guest_disk import GuestDisk
 from lucos.images.stores.base import NoObject
@@ -23,8 +26,10 @@ from lucos.images.stores.chunk_server import Handler, handler
 from lucos.images.stores.wire import Frame, Op
 from lucos.storage import protocol
 from lucos.storage.disk_stack import DiskStack
+from lucos.storage.workers.host import REPLICA
 from lucos.storage.workers.link import LinkLost
 from lucos.storage.workers.owners import Owners
+from lucos.storage.workers.supervisor import START_S
 
 QUICK_S = 2.0
 """How long a request about all disks waits for a worker, if the answer needs no drive."""
@@ -180,6 +185,31 @@ class AgentRoutes:
 
 def _merged(answers: Iterable[dict[str, T]]) -> dict[str, T]:
     return {name: value for answer in answers for name, value in answer.items()}
+
+
+class ReplicaRoutes:
+    """The `Processes` of all `Secondaries` of this host."""
+
+    def __init__(self, owners: Owners) -> None:
+        self._owners = owners
+
+    def take(self, replica: str, vm: str) -> None:
+        """A failover outlasts a stuck worker, which can write until it has been killed."""
+        retry(
+            partial(self._owners.give, REPLICA + replica, vm), LinkLost, Attempts(0.5, 0.0 if vm else START_S)
+        )
+
+    def run(self, replica: str, work: Callable[[Secondaries], T], vm: str = "") -> T:
+        with self._owners.using(REPLICA + replica, vm=vm, renew=bool(vm)) as stack:
+            return stack.disks.replication.secondaries.in_owner(replica, work)
+
+    def paused(self) -> list[str]:
+        return [replica for it in self._owners.workers() for replica in it.status.paused_replicas]
+
+    def forward(self, route: int, sock: socket.socket) -> None:
+        """The client is not authenticated yet, so this starts no worker and moves no replica."""
+        if owner := self._owners.owner(REPLICA + id_of(route)):
+            owner.link(0.0).pass_socket(sock, REPLICA)
 
 
 class PeerRoutes:

@@ -48,7 +48,7 @@ class Supervisor:
         tend: Callable[[Supervisor], None],
     ) -> None:
         self.vm, self.pid = vm, 0
-        self.status = Status(False, [], [], {})
+        self.status = Status(False, [], [], {}, [])
         self._host, self._forks, self._ended, self._assign, self._tend = host, forks, ended, assign, tend
         self._changed = Condition()
         self._link: Link | None = None

@@ -1,4 +1,4 @@
-"""The process that serves the disks of one VM."""
+"""The process that serves the disks of one VM, or receives their replicas."""
 
 from __future__ import annotations
 
@@ -15,20 +15,24 @@ from lucos.common.child_processes import avoid_vfork
 from lucos.common.errors import LucError
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.guest.inventory import Inventory
+from lucos.disks.nbd.handshake import Negotiation
 from lucos.disks.nbd.server import NbdServer
+from lucos.disks.pools.layout import REPLICAS
 from lucos.disks.pools.mover import POLL_S, PoolMover
 from lucos.disks.pools.table import PoolTable
 from lucos.disks.replicas.secondaries import Secondaries
 from lucos.disks.replication.roles import HostReplicas
+from lucos.disks.service.revocation import is_revoked
 from lucos.disks.state.ownership import Ownership
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.fetched import Fetched
 from lucos.images.peers import Peers
 from lucos.images.stores import ChunkStore, NoObject, StoreAway
+from lucos.images.stores.chunk_server import Clients
 from lucos.storage.backups.restores import with_restores
 from lucos.storage.disk_stack import DiskStack
 from lucos.storage.workers import host_proxies as proxies
-from lucos.storage.workers.host import HostSession, Status
+from lucos.storage.workers.host import REPLICA, HostSession, Status
 from lucos.storage.workers.link import Link, LinkLost
 
 HEARTBEAT_S = 1.0
@@ -59,6 +63,7 @@ class Worker:
         if mine.has_cache:
             blobs.fetched = cast(Fetched, proxies.FetchedProxy(self._host))
         self.peers = proxies.PeersProxy(self._host, mine.settings.node, lambda: self._state)
+        self._primaries: Clients | None = None
         self._use_stores()
 
     def run(self, ended: Event) -> None:
@@ -68,9 +73,10 @@ class Worker:
         with ExitStack() as stack:
             server = stack.enter_context(closing(NbdServer([], None)))
             server.shares = proxies.SharesProxy(host, lambda: self._state)
-            Thread(target=self._link.serve, args=(self, server.let_in), name="link", daemon=True).start()
+            Thread(target=self._link.serve, args=(self, self._let_in), name="link", daemon=True).start()
             Thread(target=self._beat, name="heartbeat", daemon=True).start()
-            secondaries = cast(Secondaries, proxies.SecondariesProxy(host, blobs))
+            pools = cast(PoolTable, proxies.PoolsProxy(host, host.pools))
+            secondaries = self._adopt_replicas(pools)
             disks = GuestDisks(
                 settings.folder,
                 blobs,
@@ -79,12 +85,12 @@ class Worker:
                 settings.dial,
                 cast(Peers, self.peers),
                 settings.bandwidth_mibps * 2**20,
-                owned=Ownership(self._assignment.disks),
-                pools=cast(PoolTable, proxies.PoolsProxy(host, host.pools)),
+                owned=Ownership(it for it in self._assignment.disks if not it.startswith(REPLICA)),
+                pools=pools,
                 replicas=HostReplicas(secondaries, host.replication.recovery),
             )
             stack.callback(disks.close)
-            mover = stack.enter_context(closing(PoolMover(disks, replicas=False)))
+            mover = stack.enter_context(closing(PoolMover(disks)))
             inventory = Inventory(settings.folder, disks, blobs)
             self.stack = DiskStack(disks, server, inventory, mover, proxies.UploadSlots(host))
             stack.callback(self.stack.close)
@@ -92,6 +98,7 @@ class Worker:
             self.report()
             Thread(target=self._keep_up, args=(ended,), name="catch-up", daemon=True).start()
             ended.wait()
+            secondaries.hang_up()
 
     def report(self) -> None:
         """Send a heartbeat, and renew the host's state. This never waits for a drive."""
@@ -100,11 +107,35 @@ class Worker:
                 before, self._state = self._state, state
                 if before[:3] != state[:3]:
                     self._use_stores()
+                if self._primaries and before.revoked != state.revoked:
+                    self._primaries.review()
+
+    def _adopt_replicas(self, pools: PoolTable) -> Secondaries:
+        folder, vm = self._assignment.settings.folder, self._assignment.vm
+        secondaries = Secondaries(folder.with_name(REPLICAS), folder, self._blobs, pools, vm)
+        secondaries.processes = self._host.replication.secondaries.processes
+        for name in (it for it in self._assignment.disks if it.startswith(REPLICA)):
+            secondaries.adopt(name.removeprefix(REPLICA))
+        return secondaries
+
+    def _let_in(self, sock: socket.socket, note: Negotiation | str) -> None:
+        if isinstance(note, Negotiation):
+            self.stack.server.let_in(sock, note)
+            return
+        if not self._primaries:  # only now, as TLS takes memory
+            handlers = self.stack.disks.replication.secondaries.session_handlers
+            self._primaries = Clients(
+                handlers,
+                self._assignment.settings.certificates,
+                lambda it: is_revoked(it, self._state.revoked),
+            )
+        self._primaries.let_in(sock)
 
     def _status(self) -> Status:
-        disks = self.stack.disks
+        disks, replicas = self.stack.disks, self.stack.disks.replication.secondaries
         resting = [name for name in disks.owned.listed if disks.is_resting(name)]
-        return Status(disks.busy(), disks.bases(), resting, self.stack.mover.progress())
+        resting += [REPLICA + it for it in replicas.owned.listed if replicas.is_resting(it)]
+        return Status(disks.busy(), disks.bases(), resting, self.stack.mover.progress(), replicas.paused())
 
     def _stores(self) -> list[ChunkStore]:
         return [proxies.open_store(self._host, info) for info in self._state.stores]
