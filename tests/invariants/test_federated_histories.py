@@ -73,14 +73,16 @@ def test_a_recovered_vm_runs_once_when_its_old_site_can_only_call_out(sites):
     assert [*sites.fleet.running()["a.x"]] == ["h1"]
 
 
-@pytest.mark.parametrize(
-    "change", [requests.TagVe("a", add=("prod",)), requests.Rename("a", "b", restart=True)]
-)
-def test_a_lost_part_stops_although_it_has_left_its_other_sites_meanwhile(sites, change):
+TAG, RENAME = requests.TagVe("a", add=("prod",)), requests.Rename("a", "b", restart=True)
+
+
+@pytest.mark.parametrize("changes", [[TAG], [RENAME], [TAG, RENAME]])
+def test_a_lost_part_stops_although_it_has_left_its_other_sites_meanwhile(sites, changes):
     do(sites, "hq", requests.Run(file=VeFile(SPANNING)))
     do(sites, "hq", requests.Migrate("a", "lyon"))
     sites.set_outage("lyon", "cut")
-    do(sites, "lyon", change)
+    for change in changes:
+        do(sites, "lyon", change)
     sites.pass_time(LOST_AFTER_S)
     do(sites, "hq", requests.DropSite("a", "lyon", lost=True))
     assert sites.fleet.running()

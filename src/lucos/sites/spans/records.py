@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.api.auth.signing import Proof
 from lucos.model.names import VeName
@@ -43,6 +44,9 @@ class LeftSpans(msgspec.Struct, frozen=True):
 
     def adding(self, left: LeftSpan) -> LeftSpans:
         return LeftSpans((left, *(it for it in self.latest if it.span_id != left.span_id))[:LEFT_SPANS_MAX])
+
+    def renaming(self, old_ve: str, new_ve: str) -> LeftSpans:
+        return LeftSpans(tuple(replace(it, ve=new_ve) if it.ve == old_ve else it for it in self.latest))
 
     def ve_for(self, span_id: str, site: str) -> str:
         return next((it.ve for it in self.latest if it.span_id == span_id and site in it.untold), "")
