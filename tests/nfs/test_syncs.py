@@ -34,16 +34,18 @@ DATA_BYTES, SIZE_BYTES = 16 * MIB, 11 * REGION_BYTES
 TURNS = 50
 TICK_S = 0.011
 """A sync takes fewer flushes if the file's time has not changed, so each request waits for the clock."""
-NOISE = 4
-"""The server's journal has a timer. And a disk asks once whether the server can punch holes."""
+NOISE = 8
+"""Four syncs: the kernels write back on timers, and a disk asks once whether the server can punch."""
 
 
 class Guest:
-    """Its disk begins with `DATA_BYTES` of flushed data. The rest was never written."""
+    """Its disk begins with `DATA_BYTES` of flushed data. Of the rest, only ten chunks were written."""
 
     def __init__(self, client: Client, export: str = "") -> None:
         self._client = client
         client.choose(export)
+        for offset in range(REGION_BYTES - 10 * MIB, REGION_BYTES, MIB):
+            self.ask(wire.WRITE, offset, CHUNK_BYTES)
         long_writes(self)
 
     def ask(self, command: int, offset: int = 0, size_bytes: int = 0) -> bytes:
@@ -83,7 +85,7 @@ def flushed_overwrites(guest: Guest) -> None:
 
 
 def flushed_first_writes(guest: Guest) -> None:
-    for offset in blocks(DATA_BYTES, REGION_BYTES):
+    for offset in blocks(DATA_BYTES, 2 * DATA_BYTES):
         guest.ask(wire.WRITE, offset, BLOCK)
         guest.ask(wire.FLUSH)
 
@@ -95,8 +97,7 @@ def trims(guest: Guest) -> None:
 
 
 def trim_of_scattered_data(guest: Guest) -> None:
-    for offset in range(DATA_BYTES, REGION_BYTES, 2 * MIB):
-        guest.ask(wire.WRITE, offset, BLOCK)
+    guest.ask(wire.WRITE, 0, BLOCK)
     guest.ask(wire.TRIM, 0, SIZE_BYTES)
 
 

@@ -52,6 +52,7 @@ cd {folder}
 """
 _NFS = """
 modprobe -d /run -a nfsd nfsv3 nfsv4
+echo 720000 >/proc/sys/fs/xfs/xfssyncd_centisecs # or its timer flushes the drive
 mkfs.${SHARES%-*} -q /dev/ubda
 mount /dev/ubda /run/export
 mount -t nfsd nfsd /proc/fs/nfsd
