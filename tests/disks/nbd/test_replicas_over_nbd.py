@@ -4,9 +4,9 @@ import errno
 import os
 import socket
 from contextlib import closing
-from itertools import count
+from itertools import chain, count, repeat
 from random import Random
-from threading import Event
+from threading import Event, Thread
 from unittest.mock import Mock, create_autospec
 
 import pytest
@@ -19,6 +19,7 @@ from lucos.disks.mirrors.local import activity_log
 from lucos.disks.mirrors.local.unflushed import Unflushed
 from lucos.disks.nbd import protocol as wire
 from lucos.disks.replicas import primary
+from lucos.disks.replicas.protocol import STALLED_S
 from lucos.images.stores.wire import Certificates
 from lucos.lab.processes import wait_until
 from support.images import disk_hosts
@@ -207,3 +208,61 @@ def test_a_commit_to_a_block_that_was_just_fetched_survives_a_power_cut(database
     database.vm.cut_power(database.vm.host)
     database.vm.host.start()
     assert read(database.vm.host.disks.mirror(database.name)) == database.content
+
+
+@pytest.mark.parametrize("granted", [True, False])
+def test_a_guest_reads_while_its_flush_waits_for_a_stuck_replica(database, granted):
+    stuck, released = Event(), Event()
+    database.client.sock.settimeout(STALLED_S / 2)
+    database.on_sync(database.vm.hosts[1], lambda _: (stuck.set(), released.wait()))
+    try:
+        if not granted:
+            database.primary.poll()
+        database.write()
+        database.client.send(wire.FLUSH, cookie=1)
+        stuck.wait()
+        assert database.client.ask(wire.READ, 0, CELL).data == database.content[:CELL]
+    finally:
+        released.set()
+    assert database.client.answer() == (1, 0, b"")
+
+
+@compiled
+def test_a_sector_survives_a_failed_write_back_before_the_next_sector_of_its_block(database):
+    medium, mirror = database.vm.medium, database.primary.mirror
+    with database.primary._polling:
+        database.commit(3)
+        database.write(0, 8)
+        os.pwrite(mirror.fd, medium._kept[medium._path(mirror.fd)], 0)  # the kernel drops the page
+        database.write(8, 8)
+        failure = OSError(errno.ENOSPC, "a thin volume is full")
+        database.on_sync(database.vm.host, Mock(side_effect=chain([failure], repeat(None))))
+        assert database.flush() == 0
+    assert read(mirror) == database.after_failover() == database.content
+
+
+@compiled
+def test_a_write_that_begins_during_a_grant_ends_it(database, monkeypatch):
+    monkeypatch.setattr("lucos.disks.replicas.link.BATCH_BYTES", CHUNK)
+    mirror, lend = database.primary.mirror, database.primary.lend
+    database.content[CELL : 2 * CELL] = data = b"w" * CELL
+    mirror.fetch(0)
+    writer = Thread(target=mirror.write, args=(CELL, memoryview(data)))
+
+    def slowly(grant):
+        def late(channel):
+            writer.start()
+            writer.join(0.2)
+            database.write()
+            grant(channel)
+
+        lend(late)
+
+    with database.primary._polling:
+        with mirror.writes_paused():  # as if between a flush and its grant
+            monkeypatch.setattr(database.primary, "lend", slowly)
+        mirror.flush()
+        mirror._unflushed.if_flushed(mirror._grant_flushes)
+        writer.join()
+        assert database.flush() == 0
+    assert database.after_failover() == database.content

@@ -35,10 +35,6 @@ class SlowRequests:
         jobs.put(job)
         return True
 
-    @property
-    def is_busy(self) -> bool:
-        return bool(self._began_s)
-
     def oldest_s(self) -> float:
         """When the oldest running job began; 0 without one."""
         return min(self._began_s.copy().values(), default=0.0)

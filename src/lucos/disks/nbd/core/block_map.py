@@ -119,8 +119,8 @@ class BlockMap:
 
     def collect(self) -> None:
         """End the core's flushes, and pass the writes that it has not flushed to the disk."""
-        if self._writing:
-            with self._collecting:
+        with self._collecting:  # first: the core may begin to write while a grant is decided
+            if self._writing:
                 self._core.map_take_writes(self._address, ctypes.byref(writes := self._writes))
                 if count := writes.note_count:
                     ranges = [*_PAIR.iter_unpack(self._notes[: count * _PAIR.size])]

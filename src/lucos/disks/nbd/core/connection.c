@@ -286,9 +286,9 @@ static int flush(struct connection *c)
 {
     struct cursor *cursor = c->cursor;
     bool alone = !cursor->mixed && cursor->begin + REQUEST_BYTES == cursor->end;
-    cursor->awaited = alone && cursor->writes && cursor->writes <= COMMIT_WRITES_MAX;
+    bool awaited = alone && cursor->writes && cursor->writes <= COMMIT_WRITES_MAX;
     cursor->writes = cursor->mixed = 0;
-    if (!cursor->awaited || !map_flush(cursor->map))
+    if (!awaited || !map_flush(cursor->map))
         return EVENT_REQUEST;
     queue_reply(c, parse(c->inbox + cursor->begin), NULL);
     cursor->begin += REQUEST_BYTES;

@@ -122,7 +122,6 @@ struct cursor {
     uint32_t begin, end; /* of the unserved bytes in the inbox */
     uint32_t writes;     /* counts those that the core has served since the last flush */
     bool mixed;          /* other requests have come since the last flush */
-    bool awaited;        /* the client only commits to a log, so it waits for the flush at `begin` */
     bool retry, draining;
     bool offloaded;   /* another thread serves the last request */
     bool header_only; /* the next receive takes one header: a long write may follow */

@@ -53,7 +53,6 @@ class Cursor(ctypes.Structure):
         ("end", c_uint32),
         ("writes", c_uint32),
         ("mixed", c_bool),
-        ("awaited", c_bool),
         ("retry", c_bool),
         ("draining", c_bool),
         ("offloaded", c_bool),

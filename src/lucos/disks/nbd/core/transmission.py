@@ -11,7 +11,7 @@ from time import monotonic
 
 from lucos.disks.nbd import protocol as wire
 from lucos.disks.nbd.core import library as core
-from lucos.disks.nbd.core.block_map import SLOW_FLUSH_S, BlockMap
+from lucos.disks.nbd.core.block_map import BlockMap
 from lucos.disks.nbd.io_shares import Shares
 from lucos.disks.nbd.protocol import READ, REQUEST_MAGIC, SIMPLE_MAGIC, WRITE
 from lucos.disks.nbd.transmission import GATHERED, SMALL_BYTES, Malformed, Transmission
@@ -30,7 +30,6 @@ def loop_for(disk: Disk) -> type[Transmission]:
 class CoreTransmission(Transmission):
     _connection: int | None = None
     _map: BlockMap | None = None
-    _flush_s = inf
 
     def run(self, shares: Shares) -> None:
         self._core, self._cursor = core.library(), core.Cursor()
@@ -95,7 +94,8 @@ class CoreTransmission(Transmission):
             raise Malformed("not a request")
         if command == wire.FLUSH:
             cursor.begin += _REQUEST_BYTES
-            self._flush(cookie)
+            cursor.offloaded = True
+            self._do_in_worker(self._do, command, cookie, 0, 0)
             return True
         if missed and command == WRITE and missed.allow_write(offset, offset + length):
             cursor.retry = True
@@ -117,21 +117,6 @@ class CoreTransmission(Transmission):
             cursor.offloaded = True
             self._handle(command, cookie, offset, length)
         return True
-
-    def _flush(self, cookie: int) -> None:
-        """A guest that only commits to a log waits for each flush, so waking a thread would only delay it."""
-        cursor = self._cursor
-        cursor.offloaded = not cursor.awaited or self._slow.is_busy or self._flush_s > SLOW_FLUSH_S
-        if cursor.offloaded:
-            self._do_in_worker(self._do, wire.FLUSH, cookie, 0, 0)
-        else:
-            self._do(wire.FLUSH, cookie, 0, 0)
-
-    def _do(self, command: int, cookie: int, offset: int, length: int) -> None:
-        began_s = monotonic()
-        super()._do(command, cookie, offset, length)
-        if command == wire.FLUSH:
-            self._flush_s = monotonic() - began_s
 
     def _write_batch(self, cookie: int, offset: int, length: int) -> None:
         """Serve the small write at the cursor, and those right after it: they would probably miss too."""

@@ -3,6 +3,7 @@
 #include <endian.h>
 #include <errno.h>
 #include <string.h>
+#include <sys/param.h>
 #include <unistd.h>
 
 enum {
@@ -23,6 +24,23 @@ bool log_has_room(const struct write_log *log, struct note blocks)
     return sizeof(struct change) + blocks.end - blocks.begin <= CHANGES_MAX_BYTES - log->pending.changes_bytes;
 }
 
+/* After a failed write-back the file lacks unflushed writes, so these come from the log. */
+static bool read_blocks(const struct writes *pending, int fd, struct note blocks, uint8_t *into)
+{
+    if (pread(fd, into, blocks.end - blocks.begin, blocks.begin) != (ssize_t)(blocks.end - blocks.begin))
+        return false;
+    const uint8_t *next = pending->changes;
+    for (const struct note *note = pending->notes; note != pending->notes + pending->note_count; note++) {
+        const struct change *change = (const struct change *)next;
+        const uint8_t *data = next + sizeof *change;
+        uint64_t begin = MAX(note->begin, blocks.begin), end = MIN(note->end, blocks.end);
+        if (begin < end)
+            memcpy(into + (begin - blocks.begin), data + (begin - be64toh(change->offset)), end - begin);
+        next = data + be32toh(change->size_bytes);
+    }
+    return true;
+}
+
 static bool add_change(struct write_log *log, int fd, struct note write, struct note blocks, const void *data)
 {
     size_t size_bytes = blocks.end - blocks.begin;
@@ -31,10 +49,9 @@ static bool add_change(struct write_log *log, int fd, struct note write, struct 
         return false;
     uint8_t *into = log->pending.changes + log->pending.changes_bytes;
     memcpy(into, &change, sizeof change);
-    if (size_bytes == write.end - write.begin)
-        memcpy(into + sizeof change, data, size_bytes);
-    else if (pread(fd, into + sizeof change, size_bytes, blocks.begin) != (ssize_t)size_bytes)
+    if (size_bytes != write.end - write.begin && !read_blocks(&log->pending, fd, blocks, into + sizeof change))
         return false;
+    memcpy(into + sizeof change + (write.begin - blocks.begin), data, write.end - write.begin);
     log->pending.changes_bytes += sizeof change + size_bytes;
     log->change_count++;
     return true;
