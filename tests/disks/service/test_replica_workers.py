@@ -182,3 +182,18 @@ def test_a_replica_changes_pools_in_its_worker_and_then_rests(tmp_path: Path) ->
         wait_until(lambda: not pair.second.pids(), PATIENCE_S, "its rest")
         pair.fail_over()
         assert [pair.second.read(LAST, block) for block in (0, 1)] == [filled(1), filled(2)]
+
+
+def test_a_new_precopy_replaces_one_that_a_worker_still_has(pair: Pair) -> None:
+    def copy() -> set[Path]:
+        precopy = protocol.Precopy("web", pair.second.peer.address)
+        wait_until(lambda: pair.first.ask(precopy) is None, PATIENCE_S, "the copy")
+        return {*pair.second.settings.folder.parent.glob("replicas/*/precopy")}
+
+    pair.first.attach("web")
+    pair.first.write("web", 0, 1)
+    (abandoned,) = copy()
+    assert pair.second.pids()[f"replicas/{abandoned.parent.name}"]
+    pair.first.kill_worker("web")
+    (current,) = copy()
+    assert current != abandoned
