@@ -1,7 +1,7 @@
 """How long VMs are silent after their host was killed: `python -m benchmarks.restart`.
 
 Root only, about 45 s a turn; the machine has to be idle. Each VM is that of a VE of its own. All are on the
-host that is killed, every other time the one whose member leads etcd. Nothing is asserted.
+host that is killed, every other time the one whose member leads etcd.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from lucos.environments.vefile.reader import parse_ve
 from lucos.lab import lab_down, lab_kill, lab_revive, lab_state, lab_together, lab_up
 from lucos.lab.campaign.observer import Observer
 from lucos.lab.host import HEALTH_PORT, STORE, inside
+from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.lab.record import Host, read_record
 from lucos.storage.library import Library
 from lucos.storage.mini import install_mini
 
 HOSTS = 4
 NAMES = ("kept", "also", "shop", "mail", "wiki")
-RESTART_S_MAX = 90.0
 SETTLE_S = 10.0
 """A guest that has just booted looks busy for a while, and would be moved."""
 
@@ -51,6 +51,14 @@ def leads(one: Host) -> bool:
     return "etcd_server_is_leader 1" in said.stdout
 
 
+def boots(observer: Observer, vms: list[str]) -> dict[str, str]:
+    return {vm: last.boot for vm in vms if (last := observer.last(vm))}
+
+
+def is_replicated(client: Client, vm: str) -> bool:
+    return "replicated to" in client.call(requests.Info(vm)).facts
+
+
 def turn(name: str, number: int, vms: list[str], observer: Observer) -> str:
     """Gather the VMs on a host, kill it, wait for them, and bring it back; what happened, in a line."""
     hosts = read_record(name).hosts
@@ -59,18 +67,15 @@ def turn(name: str, number: int, vms: list[str], observer: Observer) -> str:
     client = Client(str(next(one for one in hosts if one != target).agent_socket))
     while away := [row.id for row in client.call(requests.Ps()) if row.node != target.name]:
         client.call(requests.Migrate(away[0], target.name), answer_timeout_s=300.0)
-    before = {vm: observer.last(vm) for vm in vms}
+    wait_until(lambda: all(is_replicated(client, vm) for vm in vms), PATIENCE_S, "replicas in sync", 0.5)
+    before = boots(observer, vms).items()
     killed_s = time.time()
     lab_kill(name, target.name)
-    while any((last := observer.last(vm)) and was and last.boot == was.boot for vm, was in before.items()):
-        if time.time() > killed_s + RESTART_S_MAX:
-            break
-        time.sleep(0.1)
-    silent = ", ".join(f"{observer.silence_s(vm, killed_s):.1f}" for vm in vms)
+    wait_until(lambda: before.isdisjoint(boots(observer, vms).items()), PATIENCE_S, "the failover", 0.1)
+    silent = ", ".join(f"{observer.tick_gap_s(vm, killed_s):.1f}" for vm in vms)
     where = ", ".join(last.host for vm in vms if (last := observer.last(vm)))
     lab_revive(name, target.name)
     lab_together(lab_state(name))
-    time.sleep(SETTLE_S)
     which = f"{target.name}, leader of etcd" if target == leader else target.name
     return f"{which}, killed: silent for {silent} s; now on {where}"
 
@@ -89,11 +94,12 @@ def main() -> None:
     try:
         lab = lab_up(name, nodes=HOSTS, cpus=asked.cpus, registry="etcd")
         lab_together(lab)
-        with closing(Observer(read_record(name), vms)) as observer:
+        with closing(Observer(read_record(name).consoles, vms)) as observer:
             for ve in ves:
                 Client(lab.host("h1").socket).call(requests.Run(ve, timeout_s=300.0), answer_timeout_s=300.0)
-            time.sleep(SETTLE_S)
+            wait_until(lambda: len(boots(observer, vms)) == len(vms), PATIENCE_S, "a tick of each guest")
             for number in range(asked.turns):
+                time.sleep(SETTLE_S)
                 print(turn(name, number, vms, observer), flush=True)
     finally:
         lab_down(name)

@@ -27,7 +27,7 @@ from lucos.lab.processes import start, wait_until
 from lucos.lab.record import Host, read_record
 
 NAME = "bench-shares"
-TURN_S, CORES, DISK_MIBPS, LINK_MBPS = 15.0, 1, 2, 10
+TURN_S, CORES, DISK_MIBPS, LINK_MBPS = 8.0, 1, 2, 10
 _FILE = """
 [ve]
 name = "{name}"
@@ -99,7 +99,7 @@ def measure(what: str, file: Path, domains: list[Any]) -> None:
     unit, load, got = CASES[what]
 
     def turn(title: str) -> None:
-        time.sleep(POLL_S + 1)
+        time.sleep(POLL_S + 1 if what == "disk" else 1)  # the disk service learns shares at a poll
         before = [*map(got, domains)]
         time.sleep(TURN_S)
         a, b = ((got(domain) - was) / TURN_S for domain, was in zip(domains, before, strict=True))

@@ -23,7 +23,7 @@ from lucos.lab.processes import PATIENCE_S, wait_until
 from support.routed_sites import Site, federate, share_network
 from support.sites import Host
 
-TURNS, TURN_S = 21, 1.0
+TURNS, TURN_S = int(os.environ.get("LUC_BENCH_ROUNDS", "21")), 1.0
 MTU, OLD_MTU = 1370, 1450
 
 _SINK = """

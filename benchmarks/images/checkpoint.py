@@ -85,16 +85,18 @@ def show_seal(console: Console) -> None:
     """Checkpoints of a replicated disk with much and with little new data, which its guest has flushed."""
     much_mib = int(os.environ.get("LUC_BENCH_MIB", "8192"))
     took_s: dict[int, list[float]] = {80: [], much_mib: []}
+    longest_write_s = 0.0
     for at in range(ROUNDS):
         with three_hosts() as hosts:
             uri = hosts[0].attach("disk", "disk", max(took_s) * MIB, REPLICATED)
             hosts[0].protected("disk", hosts)
             _seal(hosts[0], "0" * 16)  # the first seal converts the disk's folder
-            for size_mib in sorted(took_s, reverse=at % 2 == 1):
-                # Connections to the store expire during a long write. Both sizes must pay for new ones.
-                time.sleep(Dialler.IDLE_S)
+            for size_mib in sorted(took_s, reverse=at % 2 == 0):
+                if size_mib != much_mib:  # connections to the store expire, so they must be equally old
+                    time.sleep(min(longest_write_s, Dialler.IDLE_S))
                 write = f"qemu-img bench -w -f raw -s 1M -d 4 --pattern 7 -c {size_mib} {uri}"
-                subprocess.run(write.split(), check=True, capture_output=True)
+                write_s = timed(partial(subprocess.run, write.split(), check=True, capture_output=True))
+                longest_write_s = max(longest_write_s, write_s)
                 hosts[0].protected("disk", hosts)
                 took_s[size_mib].append(timed(partial(_seal, hosts[0], f"{size_mib:016x}")))
     table = Table("new data, MiB", "checkpoints, ms", title="seals on a host and its replica")

@@ -6,9 +6,10 @@ of the tree in use. Somebody writes during each collection. Chunks have 4 KiB, a
 
 from __future__ import annotations
 
+import os
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import count
 from random import Random
 from typing import NamedTuple
@@ -23,8 +24,9 @@ from lucos.images.blobs import CHUNK_BYTES, Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.blobs.tree import FANOUT
-from lucos.images.stores.base import Data, Entry, NoObject, RecordLister
+from lucos.images.stores.base import Data, Entry, NoObject, RecordLister, Transaction
 
+DAYS = int(os.environ.get("LUC_BENCH_DAYS", "365"))
 SMALL = 4096
 CHUNKS = 65_536
 """A disk of 16 GiB."""
@@ -45,6 +47,9 @@ class Store(RecordLister):
 
     def _of(self, key: str) -> dict[str, bytes]:
         self.requests += 1
+        return self._kind(key)
+
+    def _kind(self, key: str) -> dict[str, bytes]:
         return self._kinds[key.partition("/")[0]]
 
     def sizes(self) -> list[int]:
@@ -80,6 +85,19 @@ class Store(RecordLister):
 
     def list_objects(self, prefix: str) -> dict[str, bytes]:
         return {key: data for key, data in sorted(self._of(prefix).items()) if key.startswith(prefix)}
+
+    def get_objects(self, keys: Sequence[str]) -> dict[str, bytes]:
+        self.requests += 1
+        return {key: kind[key] for key in keys if key in (kind := self._kind(key))}
+
+    def transact(self, change: Transaction) -> bool:
+        if self.get_objects([*change.new, *change.absent, *change.ended]).keys() != {*change.ended}:
+            return False
+        for key, data in change.new.items():
+            self._kind(key)[key] = data
+        for key in change.ended:
+            del self._kind(key)[key]
+        return True
 
     def list(self, prefix: str = "") -> Iterator[Entry]:
         return (Entry(key, len(data)) for key, data in self.list_objects(prefix).items())
@@ -182,8 +200,8 @@ def show_year(console: Console) -> None:
     ):
         table.add_column(column, justify="right")
     disk = Disk(saves=288, keep=7)
-    for number in range(1, 366):
-        if day := disk.live(measure=number in (1, 7, 30, 180, 365)):
+    for number in range(1, DAYS + 1):
+        if day := disk.live(measure=number in (1, 7, 30, 180, DAYS)):
             figures = day.listing, day.checkpoint, f"{day.save:.1f}", day.records, f"{day.beyond:.1%}"
             table.add_row(str(number), *map(str, figures))
     disk.blobs.close()
