@@ -50,7 +50,7 @@ def test_a_plan_moves_two_small_vms_rather_than_a_large_one_and_says_what_it_cop
     took_s = {
         s.action.vm: s.end_s - s.start_s for s in proposal.plan.actions if isinstance(s.action, Migrate)
     }
-    assert {vm: round(time_s) for vm, time_s in took_s.items()} == {"shop.a": 305, "shop.b": 5}
+    assert {vm: round(time_s) for vm, time_s in took_s.items()} == {"shop.a": 303, "shop.b": 3}
     assert proposal.disk_mib == {"shop.a": 30_000}
 
 

@@ -296,7 +296,10 @@ def test_a_lab_tells_whether_it_emulates(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_simulated_guests_rewrite_only_16_mib() -> None:
-    text = MOVES.replace('"w"', '"w"\nworkload = "dirty:200"') + "[hypervisor]\nsetup_s = 0\n"
+    text = (
+        MOVES.replace('"w"', '"w"\nworkload = "dirty:200"\ndowntime_max_ms = 300')
+        + "[hypervisor]\nsetup_s = 0\n"
+    )
     sets = ONE | {"guests": 1}
     (row,) = Experiment(written(text), sets).run("out", simulated=True).rows()
     assert row["move.traffic_mib"] == pytest.approx(100 + 16)

@@ -7,21 +7,26 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
 
 import msgspec
 import pytest
 from live_luc import LiveLuc, figure
 
+from lucos.cluster.disk_service import disks_dir
 from lucos.control.config import dump_config, load_config
+from lucos.disks.service import control
 from lucos.lab import kill_agent, lab_kill, lab_revive, start_agent, stop_agent
+from lucos.lab.network import holder_pid
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.lab.record import read_record
+from lucos.storage.protocol import LimitTunnel
 
 pytestmark = pytest.mark.lab
 
 VM, SOURCE, DESTINATION = "live.c", "h1", "h3"
 # A copy of the guest's memory takes about a minute, so that any machine has time to disturb it.
-CAP_MIBPS, TIMEOUT_S = 1.0, 12.0
+CAP_MIBPS, TIMEOUT_S = 0.4, 12.0
 MOVE = ("migrate", VM, DESTINATION)
 
 
@@ -117,9 +122,11 @@ def test_a_partition_whose_source_agent_is_killed_ends_and_the_drain_goes_on(luc
         kill_agent(luc.name, SOURCE)
         reset()
         start_agent(luc.name, SOURCE)
+        root = f"/proc/{holder_pid(luc.name, SOURCE)}/root"
+        folder = Path(f"{root}{disks_dir(load_config(Path(root, 'etc/luc/agent.toml')))}")
         for vm in luc.running([SOURCE]):
             with suppress(subprocess.CalledProcessError):  # it has just left
-                luc.virsh(SOURCE, "migrate-setspeed", vm, "1000")
+                control.ask(folder, LimitTunnel(luc.virsh(SOURCE, "domuuid", vm).strip(), 0))
         _, said = drain.communicate(timeout=PATIENCE_S)
     figure(f"{SOURCE} empty {time.time() - killed_s:.1f} s after its agent was killed in mid-copy")
     assert drain.returncode == 0, said

@@ -9,22 +9,28 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
-_TCP_INFO = struct.Struct("=2xBB40xI4xII")
+_TCP_INFO = struct.Struct("=2xBB12xI4xI16xI4xII84xII8xQ60xI")
 
 
 class TcpInfo(NamedTuple):
-    """Fields of Linux's `struct tcp_info`. Each time is the age of the last such packet."""
+    """Fields of Linux's `struct tcp_info`. Each `last` time is the age of the last such packet."""
 
     retransmits: int
     probes: int
+    segment_bytes: int
+    unacked_segments: int
     last_data_sent_ms: int
     last_data_recv_ms: int
     last_ack_recv_ms: int
+    unsent_bytes: int
+    round_trip_min_us: int
+    delivery_bytes_s: int
+    window_bytes: int
 
 
 def tcp_info(connection: socket.socket) -> TcpInfo:
     info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-    return TcpInfo(*_TCP_INFO.unpack(info))
+    return TcpInfo(*_TCP_INFO.unpack(info.ljust(_TCP_INFO.size, b"\0")))  # shorter before Linux 5.4
 
 
 def keep_alive(connection: socket.socket, *, idle_s: int, interval_s: int, timeout_s: int = 0) -> None:

@@ -37,7 +37,7 @@ class Framing(NamedTuple):
         """The first frame in `buffer`, if it is complete."""
         if len(buffer) < self.header.size:
             return None
-        size_bytes, flag = self._decode_header(buffer)
+        size_bytes, flag = self.decode_header(buffer)
         if len(buffer) < (end := self.header.size + size_bytes):
             return None
         return Frame(bytes(memoryview(buffer)[self.header.size : end]), flag)
@@ -53,7 +53,7 @@ class Framing(NamedTuple):
 
     def read(self, read_into: ReadInto) -> tuple[bytearray, bool]:
         """The body and flag of the next frame. Blocks, and raises like `read_exactly`."""
-        size_bytes, flag = self._decode_header(read_exactly(read_into, self.header.size))
+        size_bytes, flag = self.decode_header(read_exactly(read_into, self.header.size))
         return read_exactly(read_into, size_bytes), flag
 
     def bodies(self, read_into: ReadInto) -> Iterator[bytearray]:
@@ -62,7 +62,7 @@ class Framing(NamedTuple):
             while True:
                 yield self.read(read_into)[0]
 
-    def _decode_header(self, data: bytearray) -> tuple[int, bool]:
+    def decode_header(self, data: bytearray) -> tuple[int, bool]:
         *flag, size_bytes = self.header.unpack_from(data)
         if size_bytes > self.body_bytes_max:
             raise FrameTooLong(f"a frame of {size_bytes} bytes is too long")

@@ -35,6 +35,7 @@ _START = {
         "dirty_set_mib": 16.0,
         "disk_dirty_share": 0.5,
         "write_cpu_pct": 5.0,
+        "compression_ratio": 2.0,
     },
     "boot": {"boot_s": 1.0, "boot_cpu_s": 2.0},
 }

@@ -59,7 +59,7 @@ from lucos.model.vm.volume import Token
 
 BOARD = "11111111-2222-3333-4444-555555555555"
 VM = "ve.a"
-SLOW_MIBPS = 1.0  # slow enough for a scenario to observe the running migration
+SLOW_MIBPS = 0.4  # slow enough for a scenario to observe the running migration
 
 
 class HypervisorDriver(Protocol):

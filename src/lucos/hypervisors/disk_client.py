@@ -259,6 +259,14 @@ class Disks:
         with suppress(LucError):  # the tunnel keeps its default
             self.ask(protocol.SetTunnelTimeout(disk, timeout_s))
 
+    def limit_tunnel(self, disk: str, rate_bytes_s: float) -> None:
+        self.ask(protocol.LimitTunnel(disk, rate_bytes_s))
+
+    def tunnel_rate_bytes_s(self, disk: str) -> float:
+        with suppress(LucError):  # the disk service is that of 0.4.0
+            return self.ask(protocol.TunnelRate(disk))
+        return 0.0
+
     def keep(self, disk: str, address: str, spec: VmSpec, way: Way | None = None) -> None:
         """Undo `precopy` and `leave` after a migration that failed or never began."""
         there = f"{address}:{self._port}"

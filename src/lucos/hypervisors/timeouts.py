@@ -8,7 +8,8 @@ import msgspec
 
 from lucos.common.errors import OperationFailed
 from lucos.common.plain import amount, lasted
-from lucos.model.migration_cost import COPIES_MAX, SLOWEST_MIBPS
+from lucos.model import VmSpec
+from lucos.model.migration_cost import COPIES_MAX, DOWNTIME_MAX_MS, DOWNTIME_MS, SLOWEST_MIBPS
 
 STALLED_S = 30.0
 """A migration that sends nothing for this long has failed, unless it `can_wait`."""
@@ -21,6 +22,7 @@ STANDSTILL_S = 300.0
 """Any other action has stalled after this long without progress. Guests wait equally long for disk I/O."""
 NOTICE_S = 10.0
 """Progress texts mention a standstill of this length."""
+_TOO_BUSY = "raise its downtime_max_ms or [hypervisor] bandwidth_mibps, or allow post_copy on both hosts"
 
 
 def unmetered_timeout_s(memory_mib: float) -> float:
@@ -140,11 +142,25 @@ class MigrationProgress(msgspec.Struct, frozen=True):
         return self.rounds >= ROUNDS_MIN and (self.left_s is None or self.left_s > NEARLY_DONE_S)
 
 
+class Downtime:
+    """The pause that a migration permits. It doubles in each round in which the guest writes too fast."""
+
+    def __init__(self, spec: VmSpec, default_max_ms: float = DOWNTIME_MAX_MS) -> None:
+        self._max_ms = spec.downtime_max_ms or default_max_ms
+        self._round = 1
+        self.permitted_ms = min(DOWNTIME_MS, self._max_ms)
+
+    def follow(self, progress: MigrationProgress) -> None:
+        if progress.rounds > self._round and progress.rate_mibps and progress.left_s is None:
+            self._round = progress.rounds
+            self.permitted_ms = min(2 * self.permitted_ms, self._max_ms)
+
+
 class Pace:
     """Checks one migration for stalls about once a second. `limit_s` is its overall timeout (0: none)."""
 
     def __init__(self, now_s: float, limit_s: float = 0.0, too_busy_hint: str = "") -> None:
-        self._hint = too_busy_hint or "raise [hypervisor] bandwidth_mibps, or allow post_copy on both hosts"
+        self._hint = too_busy_hint or _TOO_BUSY
         self._until_s = now_s + limit_s if limit_s else inf
         self._limit_s = limit_s
         self._moved_s = now_s

@@ -176,6 +176,7 @@ class VmSpec(msgspec.Struct, frozen=True):
     pool: PoolName | msgspec.UnsetType = msgspec.UNSET
     devices: Devices | msgspec.UnsetType = msgspec.UNSET
     overflow: bool | msgspec.UnsetType = msgspec.UNSET
+    downtime_max_ms: int | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def counted(self) -> Counts:

@@ -9,6 +9,10 @@ from lucos.model.entities import Instance, Node, VmSpec
 
 SETUP_S, MOVE_MIBPS = 2.0, 100.0
 """The setup time and bandwidth that plans assume for a migration. Memory and disks share a 1 Gbit/s link."""
+COMPRESSION_RATIO = 2.0
+"""By how much plans assume that zstd shrinks a guest's memory."""
+DOWNTIME_MS, DOWNTIME_MAX_MS = 300, 1000
+"""The pause that a migration aims at first, and the default of the limit to which that rises."""
 LARGE_MIB = 1024
 """The threshold for large disks. Less data is copied in about the time that resolving an overload takes."""
 
@@ -33,9 +37,14 @@ class MoveCost(NamedTuple):
         return self.memory_mib + self.disk_mib
 
     @property
+    def sent_mib(self) -> float:
+        """The estimated traffic on a link that is the limit."""
+        return self.memory_mib / COMPRESSION_RATIO + self.disk_mib
+
+    @property
     def duration_s(self) -> float:
         """The estimated time until the VM no longer depends on the source host."""
-        return SETUP_S + self.copied_mib / MOVE_MIBPS
+        return SETUP_S + self.sent_mib / MOVE_MIBPS
 
     @property
     def drive_mib(self) -> int:

@@ -17,6 +17,7 @@ from lucos.model import HOST_CPU, Configuration, Constraint, Instance, Resources
 from lucos.model import Node as Host
 from lucos.model.lifecycle import HOLDING
 from lucos.model.migration_cost import (
+    COMPRESSION_RATIO,
     MOVE_MIBPS,
     SETUP_S,
     MoveCost,
@@ -50,7 +51,7 @@ DURATIONS = Durations(
         "kill": Linear(0.1),
         "pause": Linear(0.1),
         "unpause": Linear(0.1),
-        "migrate": Linear(SETUP_S, 1 / MOVE_MIBPS),
+        "migrate": Linear(SETUP_S, 1 / (COMPRESSION_RATIO * MOVE_MIBPS)),
         "suspend": Linear(1.0, 0.01),
         "resume": Linear(0.5, 0.01),
         "boot_node": Linear(300.0),

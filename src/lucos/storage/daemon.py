@@ -266,6 +266,8 @@ def serve(
         if tunnel:
             operations.append(operation(protocol.Leave)(tunnel.open))
             operations.append(operation(protocol.SetTunnelTimeout)(tunnel.set_timeout))
+            operations.append(operation(protocol.LimitTunnel)(tunnel.limit))
+            operations.append(operation(protocol.TunnelRate)(tunnel.rate_bytes_s))
         owners.wait_started()
         stack.enter_context(closing(scrubber)).start()
         stack.enter_context(control.answering(settings.folder, operations))

@@ -420,6 +420,21 @@ class SetTunnelTimeout(Request[None]):
     timeout_s: float
 
 
+@request("limit_tunnel")
+class LimitTunnel(Request[None]):
+    """Limit the rate of a migration's memory, after compression. 0: no limit."""
+
+    disk: str
+    rate_bytes_s: float
+
+
+@request("tunnel_rate")
+class TunnelRate(Request[float]):
+    """The bytes per second that the link carries for a migration's memory; see `LinkMeter`."""
+
+    disk: str
+
+
 @request("keep")
 class Keep(Request[None]):
     """Cancel the migration of a disk."""

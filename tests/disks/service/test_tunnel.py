@@ -17,16 +17,19 @@ import pytest
 
 from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.common.errors import Unreachable
+from lucos.common.frames import read_exactly
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.migration.disk_transfer import disk_handlers
+from lucos.disks.migration.frames import FRAMES, frame
+from lucos.disks.migration.memory import Decoder, LinkMeter
 from lucos.disks.migration.tunnel import Tunnel
 from lucos.disks.nbd.server import NbdServer
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.stores.base import StoreFailed
 from lucos.images.stores.chunk_server import ChunkServer, Handler
-from lucos.images.stores.wire import Certificates, Dialler, Op, Timeouts
+from lucos.images.stores.wire import Answer, Certificates, Connection, Dialler, Op, Timeouts
 from lucos.lab.processes import wait_until
 from support.images.memory_store import MemoryStore
 
@@ -157,6 +160,78 @@ def test_a_vm_leaves_through_the_disk_services(hosts: tuple[MovingHost, MovingHo
         destination.close()
     sockets = Path(way.memory), Path(way.libvirt)
     wait_until(lambda: not any(path.exists() for path in sockets), 10.0, "the end of the way")
+
+
+def test_streams_arrive_in_order_and_are_compressed_under_a_limit(
+    hosts: tuple[MovingHost, MovingHost],
+) -> None:
+    h1, h2 = hosts
+    with ExitStack() as stack:
+        stack.enter_context(h2.listen("libvirt"))
+        way = h1.tunnel.open("a", h2.address, VM)
+        h1.tunnel.limit("a", 2**20)
+        throttle = h1.tunnel._uplinks["a"].throttle
+        throttle.due_s = charged = Mock(wraps=throttle.due_s)
+        qemu = stack.enter_context(h2.listen(f"meeting/{Path(way.memory).name}"))
+        guests = [stack.enter_context(call(way.memory)) for _ in range(5)]
+        for guest in guests:
+            memory = os.urandom(4096) * 512
+            Thread(target=guest.sendall, args=(memory,)).start()
+            with qemu.accept()[0] as incoming:
+                incoming.settimeout(60.0)
+                assert read_exactly(incoming.recv_into, len(memory)) == memory
+    sent_bytes = sum(it.args[0] for it in charged.call_args_list)
+    assert 0 < sent_bytes < 5 * len(memory) * 0.7
+
+
+@pytest.mark.parametrize("old", ["source", "destination"])
+def test_memory_is_not_framed_with_a_host_of_0_4_0(hosts: tuple[MovingHost, MovingHost], old: str) -> None:
+    h1, h2 = hosts
+
+    def echo(connection: Connection, _frame: object) -> None:
+        connection.send(Answer.OK)
+        connection.sock.sendall(connection.read(4))
+
+    if old == "destination":
+        h2.handlers.update({Op.LIBVIRT: echo, Op.MEMORY: echo})
+    with h2.listen("libvirt"):
+        way = h1.tunnel.open("a", h2.address, VM)
+    if old == "destination":
+        assert not way.framed
+        with call(way.memory) as guest:
+            guest.sendall(b"page")
+            assert guest.recv(100) == b"page"
+        return
+    with (
+        h2.listen(f"meeting/{Path(way.memory).name}") as qemu,
+        closing(h1.dial(h2.address).connect()) as source,
+    ):
+        source.send(Op.MEMORY, "a")
+        source.answer()
+        source.sock.sendall(b"a whole page")
+        with qemu.accept()[0] as incoming:
+            assert incoming.recv(100) == b"a whole page"
+
+
+@pytest.mark.parametrize("piece_bytes", [1, 7, 10_000])
+def test_frames_are_decoded_wherever_they_are_split(piece_bytes: int) -> None:
+    pages, loaded = [bytes(4096), os.urandom(100), b"x", b"text" * 500], bytearray()
+    decoder, stream = Decoder(Mock(sendall=loaded.extend)), memoryview(b"".join(map(frame, pages)))
+    for begin in range(0, len(stream), piece_bytes):
+        decoder.sendall(stream[begin : begin + piece_bytes])
+    assert loaded == b"".join(pages)
+    for invalid in (FRAMES.encode(b"no zstd", True), b"\xff" * 5):
+        with pytest.raises(ConnectionError):
+            Decoder(Mock()).sendall(memoryview(invalid))
+
+
+def test_only_a_busy_link_lowers_its_measured_rate() -> None:
+    meter, rates = LinkMeter(), []
+    seconds = [(900, False), (100, True), (100, True), (5, False), (1, True), (300, False)]
+    for now_s, (size_bytes, delayed) in enumerate(seconds):
+        meter.count(now_s, size_bytes, delayed=delayed)
+        rates.append(meter.rate_bytes_s)
+    assert rates == [0, 0, 100, 100, 1, 300]
 
 
 def test_a_vm_with_a_long_name_has_a_way_too(hosts: tuple[MovingHost, MovingHost]) -> None:

@@ -141,7 +141,7 @@ def test_one_slow_user_must_have_lost_as_much_time_as_the_move_takes(sites: Site
     sites.start(shop(), on="h1")
     sites.use(120.0, h2=1)
     assert sites.site() == "s1"
-    assert sites.state().endswith("would have saved 2 s of the 5 s that a move takes")
+    assert sites.state().endswith("would have saved 2 s of the 3 s that a move takes")
     sites.use(180.0, h2=1)
     assert sites.site() == "s2"
 

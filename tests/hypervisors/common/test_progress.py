@@ -207,7 +207,7 @@ async def end_a_move(how: str) -> Any:
 
     async def call(_vm: str, what: Callable[[Any], Any], _pool: object = None) -> Any:
         guest = SimpleNamespace(uuid=str, spec_of=lambda _: VM, state=lambda _: "running", migrate=migrate)
-        guest.abort = lambda _: aborted.set()
+        guest.abort, guest.permit_downtime = lambda _: aborted.set(), MagicMock()
         return await done if asyncio.iscoroutine(done := what(guest)) else done
 
     unused: Any = MagicMock(bandwidth_mibps=0, migration_timeout_s=0)
@@ -217,6 +217,38 @@ async def end_a_move(how: str) -> Any:
     await getattr(migrations, how)(VM.id)
     await asyncio.wait({move})
     return move.exception()
+
+
+@pytest.mark.parametrize(
+    ("vm", "expected_ms"),
+    [
+        (VM, [300, 300, 300, 600, 600, 1000, 1000]),
+        (replace(VM, downtime_max_ms=2000), [300, 300, 300, 600, 600, 1200, 2000]),
+        (replace(VM, downtime_max_ms=100), [100] * 7),
+    ],
+)
+def test_the_downtime_rises_once_a_round_while_the_guest_writes_too_fast(
+    vm: VmSpec, expected_ms: list[int]
+) -> None:
+    guest, disks = (
+        MagicMock(uuid=str, spec_of=lambda _: vm, migrate=lambda *_: asyncio.sleep(6.5)),
+        MagicMock(),
+    )
+    disks.elsewhere_bytes.return_value = disks.precopy.return_value = None
+    disks.tunnel_rate_bytes_s.return_value = 5e6
+    guest.progress.side_effect = [
+        MigrationProgress(0, 1000, 500, 100, rounds, 0, dirty_mibps, can_wait=True)
+        for rounds, dirty_mibps in [(1, 0), (2, 10), (3, 200), (3, 200), (4, 200), (5, 200)]
+    ]
+
+    async def call(_vm: str, what: Callable[[Any], Any], _pool: object = None) -> Any:
+        return await done if asyncio.iscoroutine(done := what(guest)) else done
+
+    unused: Any = MagicMock(bandwidth_mibps=8, migration_timeout_s=0)
+    migrations = Migrations(unused, call, unused, unused, disks)
+    in_virtual_time(migrations.run(vm.id, Perform(1, Migrate(vm.id, "h2", "h3"))))
+    assert [it.args[1:] for it in guest.permit_downtime.call_args_list] == [(ms, 5e6) for ms in expected_ms]
+    disks.limit_tunnel.assert_called_once_with(vm.id, 8 * 2**20)
 
 
 @pytest.mark.parametrize("early", [True, False])

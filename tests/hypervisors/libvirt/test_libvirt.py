@@ -23,7 +23,7 @@ from lucos.common.errors import EnvironmentMissing, ErrorKind, Unreachable
 from lucos.hypervisors import HypervisorSettings, LibvirtHypervisor
 from lucos.hypervisors.common.guest.channels import ask_guest
 from lucos.hypervisors.conformance import BOARD, SCENARIOS, SLOW_MIBPS, VM, Client, Scenario
-from lucos.hypervisors.timeouts import STALLED_S
+from lucos.hypervisors.timeouts import STALLED_S, Downtime
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.stores import FileStore
@@ -306,7 +306,7 @@ def test_a_guest_keeps_running_when_either_drive_turns_read_only_in_mid_copy(pla
                     assert "still here, running" in (await client.end(call_id)).error
                     await client.heard(["incoming", "migration-failed"], "h2")
                 else:
-                    await driver.adapters["h1"]._call(VM, lambda d: d.find(VM).migrateSetMaxSpeed(1000))
+                    driver.adapters["h1"].disks.limit_tunnel(*await client.disks("h1"), 0)
                     assert (await client.end(call_id)).ok
                     assert await driver.adapters["h2"]._ask(VM, "write orders many", 300.0) == "orders"
                     await driver.adapters["h2"]._ask(VM, "sync", 300.0)
@@ -353,6 +353,11 @@ def outage(driver: LibvirtDriver) -> Iterator[None]:
         driver.hosts["h1"].run("ip", "link", "set", "eth0", "up")
 
 
+@pytest.fixture
+def several_streams(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("lucos.hypervisors.libvirt.domains.stream_count", lambda *_: 4)
+
+
 async def start_copying_memory(driver: LibvirtDriver, client: Client) -> int:
     await client.boot("tick")
     await driver.guest_up()
@@ -369,6 +374,7 @@ async def until_it_waits(driver: LibvirtDriver) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("several_streams")
 def test_the_memory_transfer_rides_out_an_outage(play: Play) -> None:
     async def scenario(driver: LibvirtDriver) -> None:
         call_id = await start_copying_memory(driver, client := Client(driver))
@@ -376,7 +382,7 @@ def test_the_memory_transfer_rides_out_an_outage(play: Play) -> None:
             await until_it_waits(driver)
             await asyncio.sleep(STALLED_S)
             await driver.more_ticks()
-        await driver.adapters["h1"]._call(VM, lambda d: d.find(VM).migrateSetMaxSpeed(1000))
+        driver.adapters["h1"].disks.limit_tunnel(*await client.disks("h1"), 0)
         assert (await client.end(call_id)).error == ""
         await driver.more_ticks()
         driver.assert_one_unbroken_life()
@@ -385,14 +391,17 @@ def test_the_memory_transfer_rides_out_an_outage(play: Play) -> None:
 
 
 @pytest.mark.slow
-def test_a_guest_that_is_paused_for_the_switchover_does_not_wait_for_the_outage(play: Play) -> None:
+@pytest.mark.usefixtures("several_streams")
+def test_a_guest_that_is_paused_for_the_switchover_does_not_wait_for_the_outage(
+    play: Play, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def scenario(driver: LibvirtDriver) -> None:
         call_id = await start_copying_memory(driver, client := Client(driver))
         h1 = driver.hosts["h1"]
         domain = await driver.adapters["h1"]._call(VM, lambda d: d.find(VM))
         h1.run(*"tc qdisc add dev eth0 root tbf rate 8mbit burst 32k limit 150k".split())  # noqa: SIM905
         try:
-            domain.migrateSetMaxDowntime(2_000_000)
+            monkeypatch.setattr(Downtime, "follow", lambda self, _: setattr(self, "permitted_ms", 2_000_000))
             await asyncio.to_thread(wait_until, lambda: domain.state()[0] != 1, PATIENCE_S, "the pause")
             with outage(driver):
                 assert "still here, running" in (await client.end(call_id)).error
@@ -406,6 +415,7 @@ def test_a_guest_that_is_paused_for_the_switchover_does_not_wait_for_the_outage(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("several_streams")
 def test_each_end_aborts_a_migration_without_the_other(play: Play) -> None:
     async def scenario(driver: LibvirtDriver) -> None:
         call_id = await start_copying_memory(driver, client := Client(driver))
@@ -419,6 +429,22 @@ def test_each_end_aborts_a_migration_without_the_other(play: Play) -> None:
         driver.assert_one_unbroken_life()
         assert await client.sample("h2") == {}
         await client.done(Migrate(VM, "h1", "h2"))
+
+    play(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("several_streams")
+def test_post_copy_takes_one_stream_and_lifts_the_limit(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("lucos.hypervisors.timeouts.ROUNDS_MIN", 1)
+
+    async def scenario(driver: LibvirtDriver) -> None:
+        client = Client(driver)
+        await client.boot("tick")
+        await driver.guest_up()
+        await client.done(Migrate(VM, "h1", "h2"), bandwidth_mibps=0.05, post_copy=True)
+        await driver.more_ticks()
+        driver.assert_one_unbroken_life()
 
     play(scenario)
 

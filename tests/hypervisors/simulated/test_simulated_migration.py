@@ -32,6 +32,21 @@ def test_one_gibibyte_takes_what_simgrid_says(intensity: float, used: float, exp
     assert done.downtime_ms <= 30.0
 
 
+@pytest.mark.parametrize(("limit_ms", "arrives"), [(1000, False), (2000, True)])
+def test_a_busy_guest_arrives_if_its_limit_permits_the_pause(limit_ms: int, arrives: bool) -> None:
+    hosts = Hosts(settings=FleetSettings(dirty_set_mib=150, switch_s=0.0), memory_mib=2048.0)
+    hosts.fleet.place(VmSpec("ve.a", "ve", "mini", 1, 1024, downtime_max_ms=limit_ms), "h1", 100.0, 2.0)
+    done = hosts.migrate()
+    assert (done.ok, done.downtime_ms) == (arrives, pytest.approx(1500 if arrives else 0))
+
+
+@pytest.mark.parametrize(("copy_mibps", "expected_s"), [(0, 4.0), (125, 8.0)])
+def test_compression_helps_only_where_the_link_is_the_limit(copy_mibps: int, expected_s: float) -> None:
+    hosts = Hosts(settings=FleetSettings(compression_ratio=2.5, copy_mibps=copy_mibps), memory_mib=2048.0)
+    hosts.fleet.place(VmSpec("ve.a", "ve", "mini", 1, 1000), "h1", 0.0)
+    assert hosts.migrate().duration_s == pytest.approx(expected_s, rel=0.02)
+
+
 def test_a_guest_that_is_kept_from_its_cpu_dirties_less() -> None:
     hosts = Hosts(settings=SIMGRID, memory_mib=2048.0)
     hosts.fleet.place(VmSpec("ve.a", "ve", "mini", 1, 1024), "h1", 100.0, 0.8)

@@ -40,7 +40,7 @@ def test_migrations(terms: dict[str, Any], workload: str, at_once: int, busy: st
 
 
 def test_post_copy_ends_what_pre_copy_cannot() -> None:
-    hosts = Hosts()
+    hosts = Hosts(settings=FleetSettings(downtime_max_s=0.3))
     hosts.boot("h1", "ve.a", "dirty:200")
     assert not hosts.migrate().ok
     done = hosts.migrate(post_copy=True)

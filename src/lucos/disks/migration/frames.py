@@ -1,4 +1,4 @@
-"""Compressed frames, in which memory and disks cross between cells."""
+"""Compressed frames, in which memory migrates, and disks cross between cells."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ FRAMES = Framing(FLAGGED, BODY_BYTES_MAX)
 """The flag means that the body is compressed."""
 
 
-def frame(data: bytes) -> bytes:
+def frame(data: bytes | memoryview) -> bytes:
     codec, body = pack(data, CODECS["zstd"])
     return FRAMES.encode(body, bool(codec))
 

@@ -20,11 +20,14 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
+from lucos.common.connections import tcp_info
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.common.retries import Attempts
 from lucos.disks.guest.guest_disks import GuestDisks
+from lucos.disks.migration.memory import LAN_ROUND_TRIP_US, Decoder, Encoder, Uplink
+from lucos.disks.mirrors.transfer import Throttle
 from lucos.disks.service.qemu_user import QemuUser, reserve
-from lucos.disks.service.streams import SILENT_S, relay
+from lucos.disks.service.streams import SILENT_S, End, relay
 from lucos.images.stores.chunk_server import Handler
 from lucos.images.stores.wire import Answer, Connection, Dialler, Frame, Op
 
@@ -38,6 +41,8 @@ OUTAGE_S = 330.0
 """The tunnel's timeout while no guest waits. The source's agent gives up earlier, and says why."""
 DRIVE_CHECK_S = 0.25
 _ADDRESS_BYTES_MAX = 107
+_FRAMED = b"framed"
+"""The answer of a host that takes memory in frames, if a request's `offset` is 1. That of 0.4.0 is empty."""
 
 log = logging.getLogger(__name__)
 
@@ -57,10 +62,15 @@ def meeting_name(vm: str, uuid: str, folder: Path = MEETING) -> str:
 
 
 class Way(msgspec.Struct, frozen=True):
-    """A migration's local sockets: one to the destination's libvirtd, and one for the guest's memory."""
+    """A migration's local sockets: one to the destination's libvirtd, and one for the guest's memory.
+
+    `framed`: the tunnel compresses the memory, and can limit its rate. `lan`: the round trip is short.
+    """
 
     libvirt: str
     memory: str
+    framed: bool = False
+    lan: bool = False
 
 
 class TunnelTimeout:
@@ -141,6 +151,7 @@ class Tunnel:
         self._user = user
         self._meeting = meeting
         self._timeouts = WeakValueDictionary[str, TunnelTimeout]()
+        self._uplinks = WeakValueDictionary[str, Uplink]()
 
     def set_timeout(self, disk: str, timeout_s: float) -> None:
         """Override the timeout at this end of a VM's tunnel, if it has one."""
@@ -159,35 +170,67 @@ class Tunnel:
         with closing(_connect(dialler)) as connection, self._owner(disk) as disks:
             disks.outgoing.send(disk, address, meeting)
             try:
-                _ask(connection, Op.LIBVIRT, disk)
+                framed = _ask(connection, Op.LIBVIRT, disk)
             except LucError:
                 with suppress(LucError):
                     disks.outgoing.keep(disk, address, meeting)
                 raise
+            lan = tcp_info(connection.sock).round_trip_min_us < LAN_ROUND_TRIP_US
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._open_meeting()
-        way = Way(str(self._folder / meeting.partition(".")[0]), str(self._meeting / meeting))
+        way = Way(str(self._folder / meeting.partition(".")[0]), str(self._meeting / meeting), framed, lan)
+        uplink = self._uplinks[disk] = Uplink()
         with ExitStack() as opened:
             libvirt, memory = (
                 opened.enter_context(_UnixListener(path)) for path in (way.libvirt, way.memory)
             )
-            if user := self._user():  # for post-copy QEMU itself connects, otherwise libvirtd for it
+            if user := self._user():  # for post-copy or several streams QEMU connects, otherwise libvirtd
                 reserve(Path(way.memory), user)
-            Thread(target=self._lead, args=(libvirt, memory, disk, dialler), name="way", daemon=True).start()
+            Thread(
+                target=self._lead, args=(libvirt, memory, disk, dialler, uplink), name="way", daemon=True
+            ).start()
             opened.pop_all()
         return way
 
-    def _lead(self, libvirt: _UnixListener, memory: _UnixListener, disk: str, dialler: Dialler) -> None:
+    def limit(self, disk: str, rate_bytes_s: float) -> None:
+        if uplink := self._uplinks.get(disk):
+            uplink.throttle = Throttle(rate_bytes_s)
+
+    def rate_bytes_s(self, disk: str) -> float:
+        uplink = self._uplinks.get(disk)
+        return uplink.meter.rate_bytes_s if uplink else 0.0
+
+    def _lead(
+        self, libvirt: _UnixListener, memory: _UnixListener, disk: str, dialler: Dialler, uplink: Uplink
+    ) -> None:
         timeout = self._timeouts[disk] = TunnelTimeout(SILENT_S)
+
+        def cross(here: socket.socket, op: Op, connected: Event) -> None:
+            try:
+                with here, closing(_connect_patiently(dialler)) as there:
+                    framed = _ask(there, op, disk)
+                    connected.set()
+                    near: End = here
+                    if op is Op.LIBVIRT:
+                        near = LibvirtSocket(here, timeout)
+                    elif framed:
+                        near = Encoder(here, there.sock, uplink)
+                    relay(near, there.sock, timeout)
+            except LucError as error:
+                log.warning("the migration of the VM with disk %s: %s", disk, error)
+            finally:
+                connected.set()
 
         def send_memory() -> None:
             while guest := memory.accept():
-                Thread(target=_cross, args=(guest, dialler, Op.MEMORY, disk, timeout), daemon=True).start()
+                connected = Event()
+                Thread(target=cross, args=(guest, Op.MEMORY, connected), daemon=True).start()
+                connected.wait()  # QEMU may take the first connection for the main stream
 
         with libvirt, memory:
             Thread(target=send_memory, name="memory", daemon=True).start()
             if asking := libvirt.accept(BEGUN_S):
-                _cross(asking, dialler, Op.LIBVIRT, disk, timeout)
+                cross(asking, Op.LIBVIRT, Event())
 
     # --- The host that it comes to ----------------------------------------------------------------------
 
@@ -210,7 +253,8 @@ class Tunnel:
                 watch = Thread(target=self._watch_drive, args=(frame.key, qemu, done), daemon=True)
                 watch.start()
                 try:
-                    relay(qemu, connection.sock, self._timeouts.get(frame.key, TunnelTimeout(SILENT_S)))
+                    near: End = Decoder(qemu) if frame.offset else qemu
+                    relay(near, connection.sock, self._timeouts.get(frame.key, TunnelTimeout(SILENT_S)))
                 finally:
                     done.set()
                     watch.join()
@@ -293,23 +337,13 @@ def _connect_patiently(dialler: Dialler) -> Connection:
     return _connect(dialler)
 
 
-def _ask(connection: Connection, op: Op, disk: str) -> None:
-    """Ask the other host to connect this connection to libvirtd or QEMU, by `op`. Raises `LucError`."""
+def _ask(connection: Connection, op: Op, disk: str) -> bool:
+    """Connect to the other host's libvirtd or QEMU. Returns whether memory is framed. Raises `LucError`."""
     try:
-        connection.send(op, disk)
-        connection.answer()
+        connection.send(op, disk, offset=1)
+        return connection.answer() == _FRAMED
     except OSError as error:
         raise Unreachable(f"the disk service there does not answer: {error.strerror or error}") from None
-
-
-def _cross(here: socket.socket, dialler: Dialler, op: Op, disk: str, timeout: TunnelTimeout) -> None:
-    with closing(here):
-        try:
-            with closing(_connect_patiently(dialler)) as there:
-                _ask(there, op, disk)
-                relay(LibvirtSocket(here, timeout) if op is Op.LIBVIRT else here, there.sock, timeout)
-        except LucError as error:
-            log.warning("the migration of the VM with disk %s: %s", disk, error)
 
 
 @contextmanager
@@ -319,5 +353,5 @@ def _let_in(connection: Connection, place: Path, who: str) -> Iterator[socket.so
             inside.connect(str(place))
         except OSError as error:
             raise Unreachable(f"{who} there cannot be reached at {place}: {error.strerror}") from None
-        connection.send(Answer.OK)
+        connection.send(Answer.OK, payload=_FRAMED)
         yield inside

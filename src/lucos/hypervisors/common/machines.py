@@ -172,6 +172,9 @@ class Machines(ABC):
         """Whether the VM is an arrival from another cell that may not run yet."""
         return False
 
+    def permit_downtime(self, vm: str, downtime_ms: float, link_bytes_s: float) -> None:  # noqa: B027
+        """Let a migration switch over once the rest takes `downtime_ms` at that rate (0: unknown)."""
+
     def start_post_copy(self, vm: str) -> None:
         raise Refused(f"{vm}: this hypervisor has no post-copy")
 

@@ -18,7 +18,7 @@ from lucos.disks.migration.tunnel import OUTAGE_S, Way
 from lucos.hypervisors.common.machines import Call
 from lucos.hypervisors.disk_client import Disks, names_of
 from lucos.hypervisors.settings import HypervisorSettings
-from lucos.hypervisors.timeouts import STANDSTILL_S, MigrationProgress, Pace, Step
+from lucos.hypervisors.timeouts import STANDSTILL_S, Downtime, MigrationProgress, Pace, Step
 from lucos.model import VmSpec
 
 _MOVES_MAX = 64
@@ -99,7 +99,11 @@ class Migrations:
             while True:
                 await self._copy_disks(vm, disk, spec, address, cap_mibps, aborted)
                 try:
-                    return await self._ask(partial(self._disks.leave, disk, address, spec))
+                    way = await self._ask(partial(self._disks.leave, disk, address, spec))
+                    if way.framed:
+                        await self._ask(partial(self._disks.limit_tunnel, disk, cap_mibps * 2**20))
+                    await self._permit(vm, disk, Downtime(spec))
+                    return way
                 except Unreachable as error:
                     until_s = until_s or _now_s() + STANDSTILL_S
                     if vm not in self.waiting or _now_s() > until_s:
@@ -141,7 +145,7 @@ class Migrations:
         )
         try:
             with self._keeping_in_sync([*names_of(disk, spec)], address, cap_mibps):
-                await self._attend(vm, disk, copying, pace, post_copy=request.post_copy)
+                await self._attend(vm, disk, copying, pace, Downtime(spec), post_copy=request.post_copy)
             await copying
             done, _ = await asyncio.wait({downtime}, timeout=_STATISTICS_S)
             return downtime.result() if done else 0.0
@@ -254,12 +258,15 @@ class Migrations:
         pace, why, tries = Pace(_now_s(), self._config.migration_timeout_s), "", _ABORT_TRIES
         self.inherited.add(vm)
         with suppress(LucError):  # the VM has left, or libvirtd is down
+            disk, spec = await self._call(vm, lambda d: (d.uuid(vm), d.spec_of(vm)))
+            downtime = Downtime(spec)
             while tries and (progress := await self.progress(vm)) is not None:
                 try:
                     pace.poll(_now_s(), progress)
                 except OperationFailed as error:
                     why, tries = error.message, tries - 1
                     await self.abort(vm)
+                await self._steer(vm, disk, downtime, progress)
                 await asyncio.sleep(_POLL_S)  # poll: libvirt sends no event for a job that failed
             if why:
                 text = f"begun before the agent restarted: {why}; it is still here"
@@ -300,7 +307,14 @@ class Migrations:
         return await self._call(vm, lambda d: d.progress(vm), self._quick)
 
     async def _attend(
-        self, vm: str, disk: str, copying: asyncio.Future[None], pace: Pace, *, post_copy: bool
+        self,
+        vm: str,
+        disk: str,
+        copying: asyncio.Future[None],
+        pace: Pace,
+        downtime: Downtime,
+        *,
+        post_copy: bool,
     ) -> None:
         """Watch the migration until it ends. If it makes no progress, abort and raise `OperationFailed`."""
         attempt = self._attempts[vm]
@@ -322,8 +336,24 @@ class Migrations:
                 attempt.in_post_copy = True
                 with suppress(LucError):  # it has just ended
                     await self._call(vm, lambda d: d.start_post_copy(vm), self._quick)
+                    await self._ask(partial(self._disks.limit_tunnel, disk, 0.0))  # the guest waits for pages
             elif attempt.in_post_copy or (progress and progress.can_wait):
                 await self._ask(partial(self._disks.set_tunnel_timeout, disk, OUTAGE_S))
+                await self._steer(vm, disk, downtime, progress)
+
+    async def _steer(
+        self, vm: str, disk: str, downtime: Downtime, progress: MigrationProgress | None
+    ) -> None:
+        if progress and progress.can_wait:
+            downtime.follow(progress)
+            await self._permit(vm, disk, downtime)
+
+    async def _permit(self, vm: str, disk: str, downtime: Downtime) -> None:
+        link_bytes_s = await self._ask(partial(self._disks.tunnel_rate_bytes_s, disk))
+        with suppress(LucError):  # it has just ended, or libvirtd is restarting
+            await self._call(
+                vm, lambda d: d.permit_downtime(vm, downtime.permitted_ms, link_bytes_s), self._movers
+            )
 
     async def _end(self, vm: str, copying: asyncio.Future[None], why: OperationFailed) -> None:
         """Repeat the abort until the migration has ended. Raise `why` unless it succeeded after all."""

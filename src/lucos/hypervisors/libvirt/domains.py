@@ -56,6 +56,8 @@ from lucos.model import (
 
 # Pause reasons of a failed disk: 5, or 0 (unknown) if it fails again at once. 1 is a user, 2 a migration.
 _PAUSED_BY_DISK = (0, 5)
+_STREAMS_MAX = 4
+_STREAM_MIB, _STREAM_MIBPS = 1024, 50  # the memory and the bandwidth that are worth a stream
 
 
 class Domains(Machines):
@@ -319,14 +321,17 @@ class Domains(Machines):
         domain = self.find(vm)
         lv = self._lv
         parameters: dict[str, str | int] = {lv.VIR_MIGRATE_PARAM_URI: f"unix://{quote(way.memory)}"}
-        if bandwidth_mibps:
+        if bandwidth_mibps and not way.framed:
             parameters[lv.VIR_MIGRATE_PARAM_BANDWIDTH] = max(1, round(bandwidth_mibps))
         if self.spec_of(vm).hardware.tuning:
             xml = domain.XMLDesc(lv.VIR_DOMAIN_XML_MIGRATABLE)
             parameters[lv.VIR_MIGRATE_PARAM_DEST_XML] = on_nodes(xml, request.numa_nodes)
         flags = lv.VIR_MIGRATE_LIVE | lv.VIR_MIGRATE_PEER2PEER | lv.VIR_MIGRATE_AUTO_CONVERGE
         if request.post_copy:
-            flags |= lv.VIR_MIGRATE_POSTCOPY
+            flags |= lv.VIR_MIGRATE_POSTCOPY  # QEMU 10.0 refuses it with several streams
+        elif (streams := stream_count(way, self.spec_of(vm).memory_mib, bandwidth_mibps)) > 1:
+            flags |= lv.VIR_MIGRATE_PARALLEL
+            parameters[lv.VIR_MIGRATE_PARAM_PARALLEL_CONNECTIONS] = streams
         with self._apart() as apart:
             leaving = apart.lookupByUUIDString(domain.UUIDString())
             leaving.migrateToURI3(f"qemu+unix:///system?socket={quote(way.libvirt)}", parameters, flags)
@@ -336,6 +341,17 @@ class Domains(Machines):
 
     def abort(self, vm: str) -> None:
         self.find(vm).abortJob()
+
+    def permit_downtime(self, vm: str, downtime_ms: float, link_bytes_s: float) -> None:
+        """QEMU measures its rate before compression, but the rest of the memory may not compress."""
+        import libvirt_qemu
+
+        self.check_thawed(vm)
+        domain, rate = self.find(vm), {"avail-switchover-bandwidth": round(link_bytes_s)}
+        # QEMU before 8.2 answers with an error, and uses its own rate.
+        command = json.dumps({"execute": "migrate-set-parameters", "arguments": rate})
+        libvirt_qemu.qemuMonitorCommand(domain, command, 0)
+        domain.migrateSetMaxDowntime(round(downtime_ms))
 
     def start_post_copy(self, vm: str) -> None:
         self.find(vm).migrateStartPostCopy()
@@ -478,6 +494,14 @@ class Domains(Machines):
 
 
 Call = Caller[Domains]
+
+
+def stream_count(way: Way, memory_mib: int, cap_mibps: float) -> int:
+    """The streams for a VM's memory. On a slow link, the buffers of several would only prolong the pause."""
+    if not (way.framed and way.lan):
+        return 1
+    within_cap = int(cap_mibps / _STREAM_MIBPS) if cap_mibps else _STREAMS_MAX
+    return max(1, min(_STREAMS_MAX, os.cpu_count() or 1, memory_mib // _STREAM_MIB, within_cap))
 
 
 def _retry(domain: Any) -> None:

@@ -15,6 +15,7 @@ from lucos.hypervisors.simulated.bandwidth import Link
 from lucos.hypervisors.simulated.energy import Meter, Power
 from lucos.hypervisors.simulated.guest_program import Run
 from lucos.model import Resources, VmSpec, VmState
+from lucos.model.migration_cost import DOWNTIME_MAX_MS
 from lucos.model.vm.workload import parse_workload
 
 Listener = Callable[[DomainChanged], None]
@@ -30,9 +31,10 @@ RUNNING, _READY = VmState.RUNNING, VmState.READY
 class FleetSettings(msgspec.Struct, frozen=True):
     """Simulated durations and rates. `link_mibps` is a host's bandwidth each way, shared by migrations.
 
-    A migration stops the VM when the remainder fits in `downtime_max_s`, and fails after `rounds_max` rounds
-    or when its ends have not reached each other for `keepalive_s`; `switch_s` is what stopping and resuming
-    take besides. `dirty_share_max` of the memory is the most a round can dirty. With `post_copy` VMs switch
+    A migration stops the VM when the remainder fits in the permitted downtime, which rises up to
+    `downtime_max_s` unless the VM has its own limit. It fails after `rounds_max` rounds or when its ends
+    have not reached each other for `keepalive_s`; `switch_s` is what stopping and resuming take besides.
+    `dirty_share_max` of the memory is the most a round can dirty. With `post_copy` VMs switch
     at once and their memory follows. A host goes to standby in `sleep_s` and is back in `wake_s`. With
     `disks_stay` VMs that a power cut ended can be resumed afterwards, which boots them from their disks;
     without, they are gone.
@@ -51,7 +53,7 @@ class FleetSettings(msgspec.Struct, frozen=True):
     checkpoint_s: float = 0.3
     resume_s: float = 0.6
     link_mibps: float = 100.0
-    downtime_max_s: float = 0.3
+    downtime_max_s: float = DOWNTIME_MAX_MS / 1000
     switch_s: float = 0.03
     dirty_share_max: float = 0.9
     rounds_max: int = 100
@@ -75,6 +77,7 @@ class FleetSettings(msgspec.Struct, frozen=True):
     store_mibps: _Amount = 0.0
     upload_mibps: _Amount = 0.0
     disk_copy_mibps: _Amount = 0.0
+    compression_ratio: Annotated[float, msgspec.Meta(gt=0, le=1e9)] = 1.0
 
 
 class Disk(msgspec.Struct):

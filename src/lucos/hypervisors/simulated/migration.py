@@ -19,7 +19,7 @@ from lucos.hypervisors.simulated.guests import Guests
 from lucos.hypervisors.simulated.host import Domain, FleetSettings, Host
 from lucos.hypervisors.simulated.precopy import PreCopy
 from lucos.hypervisors.simulated.progress import OnProgress
-from lucos.hypervisors.timeouts import MigrationProgress
+from lucos.hypervisors.timeouts import Downtime, MigrationProgress
 from lucos.model import Migrate, VmState, after_vm_event
 from lucos.model.migration_cost import COPIES_MAX
 from lucos.model.vm.workload import parse_workload
@@ -45,6 +45,7 @@ class _Migration(Flow):
         "copy",
         "cpu_time_s",
         "deadline",
+        "downtime",
         "downtime_s",
         "finish",
         "leaving",
@@ -73,6 +74,7 @@ class _Migration(Flow):
         self.request = request
         self.finish = finish
         self.copy: PreCopy
+        self.downtime: Downtime
         self.stage = _Stage.DISKS
         self.turns = arriving.host.turns
         self.connected = self.prepared = self.post_copy = False
@@ -111,7 +113,7 @@ def _progress(m: _Migration, round_s: float) -> MigrationProgress:
 
 
 class Migrations:
-    """The migrations under way. `sent_mib` is all the memory that was sent since the beginning."""
+    """The migrations under way. `sent_mib` is the traffic for memory since the beginning."""
 
     def __init__(
         self, guests: Guests, settings: FleetSettings, cpu: SharedWork, disks_of: Callable[[Host], Disks]
@@ -167,6 +169,7 @@ class Migrations:
         m = _Migration(arriving, leaving, self._way(host, destination), request, finish)
         m.settled_s, m.connected = self._simulation.now_s, True
         m.copy = self._memory(leaving)
+        m.downtime = Downtime(leaving.spec, 1000 * self._settings.downtime_max_s)
         self._under_way[leaving] = m
         leaving.busy = "migrate"
         leaving.gone = lambda: self._fail(m, f"{vm} died at its source")
@@ -347,7 +350,7 @@ class Migrations:
                 dirtied_mib += share * parse_workload(leaving.workload).disk_mib_per_s * elapsed_s
         m.copy.advance(sent_mib, dirtied_mib)
         m.sent_mib += sent_mib
-        self.sent_mib += sent_mib
+        self.sent_mib += sent_mib / self._settings.compression_ratio
 
     def _send(self, m: _Migration) -> None:
         self._flows.start(m)
@@ -357,7 +360,7 @@ class Migrations:
         for host in hosts:
             if (link := self._copiers.get(host)) and (copies := len(link.flows)):
                 cores = copies * cores_each(self._settings, host, copies)
-                self._flows.resize(link, self._settings.copy_mibps * cores)
+                self._flows.resize(link, self._settings.copy_mibps * cores / self._settings.compression_ratio)
         self._touch()
 
     def _halt(self, m: _Migration) -> None:
@@ -383,7 +386,7 @@ class Migrations:
 
     def _pace(self, m: _Migration) -> None:
         """Schedule the end of this round at the current bandwidth."""
-        m.pace_mibps = m.rate_mibps
+        m.pace_mibps = m.rate_mibps * self._settings.compression_ratio
         if m.timer is not None:
             m.timer.cancel()
         m.timer = self._simulation.schedule(m.copy.remaining_mib / m.pace_mibps, lambda: self._sent(m))
@@ -399,7 +402,7 @@ class Migrations:
         if m.stage is _Stage.STOP:
             self._halt(m)
             self._begin_switch(m)
-        elif m.copy.remaining_mib <= m.pace_mibps * self._settings.downtime_max_s:
+        elif m.copy.remaining_mib <= m.pace_mibps * m.downtime.permitted_ms / 1000:
             self._stop(m)
             self._pace(m)
         elif m.request.post_copy and _progress(m, lasted_s).wants_post_copy:
@@ -408,6 +411,7 @@ class Migrations:
         elif m.copy.rounds >= self._settings.rounds_max or m.sent_mib > m.sent_max_mib:
             self._fail(m, f"not done after {m.copy.rounds} rounds: dirtied too fast")
         else:
+            m.downtime.follow(_progress(m, lasted_s))
             self._pace(m)
 
     # --- The switch -----------------------------------------------------------------------------------

@@ -28,6 +28,8 @@ Notes = Annotated[
     ),
 ]
 _Devices = Annotated[dict[DeviceClass, DeviceCount], msgspec.Meta(max_length=16)]
+# An owner's VM must not prevent a drain, and a pause must not look like a stall.
+_DowntimeMs = Annotated[int, msgspec.Meta(ge=50, le=10_000)]
 _DEFAULT = VmSpec("", "", "")
 SMALL_MIB = _DEFAULT.memory_mib
 """The default memory size of a VM, until an agent has inspected its image."""
@@ -155,6 +157,14 @@ SETTINGS = (
         "numa_nodes", Owners.ANY, NumaNodes, Option("Place it on N NUMA nodes; 0 for no placement.", "N")
     ),
     Setting("overflow", Changes.LIVE, Owners.ANY, bool, since="0.5.0"),
+    Setting(
+        "downtime_max_ms",
+        Changes.LIVE,
+        Owners.ANY,
+        _DowntimeMs,
+        Option("Let a live migration pause it for up to MS milliseconds; 0 for the default, 1000.", "MS"),
+        since="0.5.0",
+    ),
 )
 VM_FIELDS = {row.name: row.changes for row in SETTINGS if row.record is VmSpec}
 FILE_KEYS = {row.name: row for row in SETTINGS if row.record is VmSpec and row.kind}

@@ -115,7 +115,7 @@ class Overflow:
         home = earlier if earlier and earlier.site != agent.sites.name else None
         offer = await offer_for(agent, MigrateToSite(0, vm.spec.id, site, cause, home=home), site)
         await check_offer(agent, site, offer)
-        transfer_s = move_cost(vm).copied_mib / await self._bandwidth_mibps(site)
+        transfer_s = move_cost(vm).sent_mib / await self._bandwidth_mibps(site)
         if transfer_s > limit_s:
             raise Busy(f"the transfer would take {transfer_s:.0f} s")
         home = home or Home(agent.sites.name, calm_after(earlier, transfer_s), offer.needs, offer.backed_up)

@@ -42,6 +42,20 @@ def sh(luc, tmp_path_factory, monkeypatch):
         agent.close()
 
 
+def test_a_running_vm_gets_and_loses_its_downtime_limit(sh):
+    assert "write 50 or more" in sh("set db --downtime-max-ms 5", fails=True)
+    assert "reboot" not in sh("set db --downtime-max-ms 3000")
+    assert "may pause it for 3000 ms" in sh("info db")
+    assert "3000" in sh("set db")
+    assert "downtime_max_ms = 3000" in sh("info shop --file")
+    sh("set db --downtime-max-ms 0")
+    assert "downtime_max_ms" not in sh("info db --format json")["spec"]
+    sh("apply now.luc --yes")
+    assert sh("info db --format json")["spec"]["downtime_max_ms"] == 3000
+    sh("launch mini till --downtime-max-ms 100")
+    assert "downtime_max_ms = 100" in sh("info till --file")
+
+
 def test_a_vm_grows_after_a_question_and_a_reboot(sh):
     grow = "set db --memory 256m --cpu 2 --disk 100g"
     assert "96 -> 256" in sh(f"{grow} --dry-run")

@@ -30,11 +30,15 @@ def _value(row: Setting, typed: Any) -> Any:
     assert row.option
     if row.kind is bool:
         return typed
+    flag = f"--{row.name.replace('_', '-')}"
     if not (choices := get_args(row.bare_kind)):
+        least = next((meta.ge for meta in get_args(row.kind)[1:]), None)
+        if typed and least and typed < least:
+            raise InputError(f"{flag} {typed} is too small", hint=f"write {least} or more, or 0 to unset it")
         return typed or None
     values = {"off": None} | {choice.lower(): choice for choice in choices}
     if typed.lower() not in values:
-        why = f"--{row.name.replace('_', '-')} {typed!r} is not a {row.option.noun}"
+        why = f"{flag} {typed!r} is not a {row.option.noun}"
         raise InputError(why, hint=f"write {', '.join(choices)} or off")
     return values[typed.lower()]
 

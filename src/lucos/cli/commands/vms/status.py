@@ -163,6 +163,8 @@ def _spec_facts(spec: VmSpec) -> dict[str, str]:
     pairs["uuid"] = spec.uuid
     pairs["near"] = spec.near_to and f"{spec.near_to}; luc near {spec.ve} says more"
     pairs["shutdown"] = f"may take {spec.shutdown_timeout_s:g} s (shutdown_timeout_s)"
+    if spec.downtime_max_ms:
+        pairs["migration"] = f"may pause it for {spec.downtime_max_ms} ms (downtime_max_ms)"
     pairs |= {f"cd drive {drive}": cd or "empty" for drive, cd in enumerate(spec.cdroms, 1)}
     if link := spec.interface:
         pairs |= {"address": ", ".join(link.addresses), "mac address": link.card_mac}

@@ -20,7 +20,7 @@ _MIB = 2**20
 _POLL_S = 0.005
 _ENDED = ("none", "completed", "failed", "cancelled")
 _CAPABILITIES = {"auto-converge": True} | dict.fromkeys(
-    ("return-path", "pause-before-switchover", "postcopy-ram"), False
+    ("return-path", "pause-before-switchover", "postcopy-ram", "multifd"), False
 )
 _ANNOUNCEMENTS = {"initial": 50, "max": 550, "rounds": 5, "step": 100}
 """QEMU's defaults after a migration."""

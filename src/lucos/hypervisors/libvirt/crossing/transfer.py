@@ -25,6 +25,7 @@ from lucos.common.frames import FrameTooLong
 from lucos.common.streams import ByteStream, RawStream, copy_stream, feed
 from lucos.common.tasks import running
 from lucos.disks.migration.frames import FRAMES, content, frame, malformed
+from lucos.disks.migration.memory import LinkMeter
 from lucos.disks.migration.tunnel import MEETING, meeting_name
 from lucos.disks.mirrors.transfer import Throttle
 from lucos.disks.service.qemu_user import known_user, reserve
@@ -32,7 +33,7 @@ from lucos.hypervisors.disk_client import Disks, names_of
 from lucos.hypervisors.libvirt.crossing import qemu
 from lucos.hypervisors.libvirt.domains import Call, Domains
 from lucos.hypervisors.settings import HypervisorSettings
-from lucos.hypervisors.timeouts import NOTICE_S, STANDSTILL_S, Pace, Step
+from lucos.hypervisors.timeouts import NOTICE_S, STANDSTILL_S, Downtime, Pace, Step
 from lucos.model import VmSpec, VmState
 from lucos.storage import protocol
 
@@ -42,7 +43,7 @@ SILENCES_MAX = round(STANDSTILL_S / SILENT_S)
 _POLL_S = 0.25
 _READ_BYTES = 1 << 20
 _ALIVE, _COMPLETE = b".", b"!"
-_TOO_BUSY = "try again when the guest is idle, or raise [hypervisor] bandwidth_mibps if that limits the rate"
+_TOO_BUSY = "try again when the guest is idle, or raise its downtime_max_ms or [hypervisor] bandwidth_mibps"
 
 T = TypeVar("T")
 
@@ -75,6 +76,7 @@ class Transfer:
         self._loop = asyncio.get_running_loop()
         self._threads = ThreadPoolExecutor(6, "crossing")
         self._throttle = Throttle(settings.bandwidth_mibps * 2**20)
+        self._downtime, self._meter = Downtime(spec), LinkMeter()
         self._in_sync = asyncio.Event()
         self._pace: Pace | None = None
         self._paused_s, self._heard_s = 0.0, time.monotonic()
@@ -136,6 +138,8 @@ class Transfer:
                 self._pace.poll(time.monotonic(), progress)
                 if progress:
                     step = self._pace.step(time.monotonic(), progress)
+                    self._downtime.follow(progress)
+                    await self._permit_downtime()
             else:
                 step = Step("copying its disks", backlog.done_bytes / 2**20, backlog.total_bytes / 2**20)
             silent = time.monotonic() - self._heard_s > NOTICE_S
@@ -144,27 +148,39 @@ class Transfer:
         await asyncio.sleep(2 * SILENT_S)
         raise OperationFailed("the other site takes too long to confirm the last writes")
 
+    async def _permit_downtime(self) -> None:
+        downtime_ms, link_bytes_s = self._downtime.permitted_ms, self._meter.rate_bytes_s
+        await self._ask(lambda domains, vm: domains.permit_downtime(vm, downtime_ms, link_bytes_s))
+
     async def _send_memory(self, link: ByteStream, begin: Callable[[], Awaitable[None]]) -> None:
         await self._in_sync.wait()
         await begin()
         with _listening(path := self._meeting()) as listener:
             if user := known_user(self._settings.disks_dir):
                 reserve(path, user)
+            await self._permit_downtime()
             await self._ask(partial(qemu.start_sending, socket=self._memory_path))
             self._pace = Pace(time.monotonic(), self._settings.migration_timeout_s, _TOO_BUSY)
             connection, _ = await self._loop.sock_accept(listener)
         async with _reading(connection) as reader:
             while data := await reader.read(_READ_BYTES):
                 await self._in_sync.wait()  # a backlog of the disks would prolong the guest's pause
-                packed = await self._in_thread(frame, data)
-                try:
-                    await self._patiently(link.write(packed), 2 * SILENT_S)
-                except TimeoutError:
-                    raise OperationFailed("the other site accepts no more memory") from None
-                await asyncio.sleep(self._throttle.due_s(len(packed)) - time.monotonic())
+                await self._send_frame(link, data)
         self._paused_s = time.monotonic() - await self._ask(qemu.confirm_sent) / 1000
         await link.finish()
         await self._in_thread(self._disks.ask, protocol.DiskBacklog(self._disks_path, finish=True))
+
+    async def _send_frame(self, link: ByteStream, data: bytes) -> None:
+        began_s = time.monotonic()
+        packed = await self._in_thread(frame, data)
+        packed_s = time.monotonic()
+        try:
+            await self._patiently(link.write(packed), 2 * SILENT_S)
+        except TimeoutError:
+            raise OperationFailed("the other site accepts no more memory") from None
+        await asyncio.sleep(self._throttle.due_s(len(packed)) - time.monotonic())
+        sent_s = time.monotonic()
+        self._meter.count(sent_s, len(packed), delayed=sent_s - packed_s > packed_s - began_s)
 
     # --- The target -------------------------------------------------------------------------------------
 
