@@ -197,3 +197,40 @@ def test_a_new_precopy_replaces_one_that_a_worker_still_has(pair: Pair) -> None:
     pair.first.kill_worker("web")
     (current,) = copy()
     assert current != abandoned
+
+
+REOPENED_BEFORE_PROMOTION = """
+from operator import methodcaller
+promote = secondaries.Secondaries.promote
+def reopened_first(self, replica, *arguments, **options):
+    assert self.processes.run(replica, methodcaller("busy", replica), "shop.db")
+    return promote(self, replica, *arguments, **options)
+secondaries.Secondaries.promote = reopened_first
+"""
+
+
+def test_a_replica_stays_in_its_pool_if_a_worker_gets_it_during_a_failover(tmp_path: Path) -> None:
+    with replicating(tmp_path, REOPENED_BEFORE_PROMOTION) as pair:
+        pair.fail_over()
+        assert pair.second.read(LAST, 0) == filled(1)
+
+
+SLOW_STARTS = """
+import time
+from lucos.disks.replicas import protocol
+from lucos.storage.workers import worker
+protocol.STALLED_S, worker.avoid_vfork = 1.0, lambda: time.sleep(4.0)
+"""
+
+
+def test_a_replica_gets_in_sync_although_its_worker_starts_too_slowly(tmp_path: Path) -> None:
+    with replicating(tmp_path, SLOW_STARTS) as pair:
+        replica = pair.replica()
+        pair.second.close()
+        pair.second.start()
+        pair.first.write(DISK, 1, 2)
+        pair.first.wait_replica(DISK)
+        assert pair.replica() == replica
+        pair.first.close()
+        pair.fail_over()
+        assert pair.second.read(LAST, 1) == filled(2)

@@ -157,7 +157,7 @@ class Secondaries:
         for replica in () if vm else self.ids():
             self.adopt(replica)
 
-    def adopt(self, replica: str, *, reopen: bool = False) -> None:  # noqa: ARG002
+    def adopt(self, replica: str, pinned: bool = False) -> None:
         """This and the next two methods are as in `ServedDisks`. Only its primary reopens a replica."""
         with self.locks.held(replica):
             self.owned.change(replica, owned=True)
@@ -165,13 +165,16 @@ class Secondaries:
                 self.gone = True
                 return
             self._known[replica] = entry
+            if pinned:
+                self._pinned_s[replica] = monotonic() + PINNED_S
             if self._pools.problem(entry.record.pool):
                 entry.update(pool_was_lost=True, best_effort=True)
 
     def disown(self, replica: str) -> bool:
+        """Returns whether it was pinned."""
         with self.locks.held(replica):
-            entry, was_open = self._entry(replica), replica in self._mirrors
-            if was_open and self._pools.hangs(entry.record.pool):
+            entry, pinned = self._entry(replica), self._is_pinned(replica)
+            if replica in self._mirrors and self._pools.hangs(entry.record.pool):
                 raise StoreFailed(self._pools.problem(entry.record.pool))
             if entry.record.pool_was_lost:
                 entry.persist()
@@ -180,7 +183,7 @@ class Secondaries:
             self.owned.change(replica, owned=False)
             self._known.pop(replica, None)
             self._pinned_s.pop(replica, None)
-            return was_open
+            return pinned
 
     def is_resting(self, replica: str) -> bool:
         return self._is_silent(replica) and not self._is_pinned(replica)

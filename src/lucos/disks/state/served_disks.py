@@ -139,7 +139,7 @@ class ServedDisks:
                 raise NotOwned(disk)
             return self._referenced.get(disk) or self._referenced.setdefault(disk, GuestDisk(self.root, disk))
 
-    def adopt(self, disk: str, *, reopen: bool = False) -> None:
+    def adopt(self, disk: str, reopen: bool = False) -> None:
         """Own a disk that no other process owns any more."""
         if disk in self.owned:
             return

@@ -255,7 +255,7 @@ class Owners:
         with self._in_doubt(source, disk) as disks:
             if if_resting and not disks.is_resting(name):
                 return
-            was_open = disks.disown(name)
+            in_use = disks.disown(name)
         with self._changed:
             if source and self._starts[source] != starts:  # the new process may have been given the disk
                 source.kill()
@@ -265,7 +265,7 @@ class Owners:
             if target:
                 self._owners[disk], self._used_s[disk] = target, monotonic()
         with self._in_doubt(target, disk) as disks:
-            disks.adopt(name, reopen=was_open and if_resting)
+            disks.adopt(name, in_use and (if_resting or disk.startswith(REPLICA)))
 
     @contextmanager
     def _in_doubt(self, owner: Supervisor | None, disk: str) -> Iterator[GuestDisks | Secondaries]:
