@@ -41,12 +41,12 @@ class Guest:
         patch.setattr(plain_file, "fallocate", self._punch)
         blobs = stack.enter_context(closing(Blobs([MemoryStore()])))
         Catalogue(blobs).add("empty", blobs.create(SIZE))
-        self._host, self._other = Host(folder / "h1", blobs), Host(folder / "h2", blobs)
-        for host, peer in ((self._other, self._host), (self._host, self._other)):
+        self.host, self._other = Host(folder / "h1", blobs), Host(folder / "h2", blobs)
+        for host, peer in ((self._other, self.host), (self.host, self._other)):
             stack.callback(host.stop)
             host.peers.know([peer.peer])
-        self._host.disks.attach(Attach("disk", "empty", "shop.db"))
-        self.mirror = self._host.disks.mirror("disk")
+        self.host.disks.attach(Attach("disk", "empty", "shop.db"))
+        self.mirror = self.host.disks.mirror("disk")
         client = stack.enter_context(Client(f"{folder}/h1/nbd"))
         client.choose("disk")
         self.ask = client.ask
@@ -55,8 +55,8 @@ class Guest:
         assert not self.ask(wire.WRITE, offset, size_bytes, b"x" * size_bytes).error
 
     def replicate(self) -> None:
-        self._host.durability.replicate("disk", "shop.db", "empty", True)
-        self._host.replica("disk")
+        self.host.durability.replicate("disk", "shop.db", "empty", True)
+        self.host.replica("disk")
 
     def replica(self) -> bytes:
         assert not self.ask(wire.FLUSH).error
@@ -136,14 +136,17 @@ def test_a_replica_joins_the_holes_of_a_batch(guest: Guest) -> None:
 
 def test_the_replica_follows_a_trim_that_fails_halfway(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(fd: int, offset: int, size_bytes: int, *, punch: bool) -> None:
-        plain_file.zero_range(fd, offset, size_bytes // 2, punch=punch)
+        plain_file.zero_range(fd, offset, size_bytes // 2 + 512, punch=punch)
         raise OSError(errno.ENOSPC, "full")
 
     guest.replicate()
     guest.write(0, SIZE)
     monkeypatch.setattr(lazy_disk, "zero_range", fail)
+    primary = guest.host.disks.replication.primaries["disk"]
+    monkeypatch.setattr(primary, "write", sent := Mock(wraps=primary.write))
     assert guest.ask(wire.TRIM, 0, SIZE).error == errno.ENOSPC
-    assert guest.replica() == read(guest.mirror) == bytes(SIZE // 2).ljust(SIZE, b"x")
+    assert guest.replica() == read(guest.mirror) == bytes(SIZE // 2 + 512).ljust(SIZE, b"x")
+    assert sum(len(call.args[1]) for call in sent.call_args_list) == BLOCK
 
 
 @pytest.mark.parametrize(("kind", "punches"), [("nfs4", 1), ("zfs", 4)])

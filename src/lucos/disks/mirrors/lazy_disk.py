@@ -405,25 +405,47 @@ class LazyDisk(ABC):
         for chunk in masks:
             self._masks.visit(chunk)
             self._touched[chunk] = now
-            if self._states[chunk] == FROZEN:  # other writers should not wait for its copy
-                with self._gate.writing(), local.lock(chunk):
-                    self._prepare_chunk(chunk)
+            if self._states[chunk] != DIRTY:
+                self._preserve_early(chunk)
         with self._gate.writing(), local.still():
             for chunk in masks:
                 self._prepare_chunk(chunk)
+            reached = 0
             try:
-                for begin, end in joined(ranges, self._top_lacks) if across_gaps else ranges:
-                    change.apply(begin, end)
+                for begin, reached in joined(ranges, self._top_lacks) if across_gaps else ranges:
+                    change.apply(begin, reached)
                 self._notes.extend(ranges)
                 for chunk, mask in masks.items():
                     self._add_to_top(chunk, mask)
             except OSError:
-                for begin, end in ranges:
-                    self._tap_partial_write(begin, end)
+                for chunk, mask in masks.items():
+                    if self._tap and chunk << self._shift < reached:
+                        self._tap_partial_clear(self._tap, chunk, mask, change)
                 raise
             if tap := self._tap:
                 for begin, end in ranges:
                     change.report(tap, begin, end)
+
+    def _preserve_early(self, chunk: int) -> None:
+        """Make the copies that a change needs, while writers of other chunks can continue."""
+        with self._gate.writing(), self._local.lock(chunk):
+            if self._states[chunk] == FROZEN:
+                self._prepare_chunk(chunk)
+            elif self._states[chunk] == CLEAN and self._blocks[chunk] == WHOLE:
+                self._before_change(chunk)
+
+    def _tap_partial_clear(self, tap: Tap, chunk: int, mask: int, change: _Change) -> None:
+        """Report what a failed clear may have changed: blocks of zeros, and torn ones beside them."""
+        local, top, start = self._local, self._layers.top, chunk << self._shift
+        mask &= top.blocks[chunk]
+        self._layers.gather((top,), memoryview(data := bytearray(local.chunk_bytes)), start)
+        others = mask & ~local.zero_blocks(chunk, mask, data)
+        for begin, end in local.ranges(chunk, mask & ~others):
+            change.report(tap, begin, end)
+        for _, offset, size_bytes in local.block_ranges(chunk, others & ~(others << 1 & others >> 1)):
+            block = memoryview(data)[offset - start :][:size_bytes]
+            if not (block[0] and block[-1]):
+                tap.write(offset, block)
 
     def _zero_top(self, punch: bool, begin: int, end: int) -> None:
         if punch and self._top_lacks(begin, end):  # nothing to free, as in a new replica
