@@ -63,7 +63,7 @@ class Guest:
 
     async def luc(self) -> float:
         action = Migrate(VM, self.here.name, self.there.name)
-        return (await self._client.done(action, self.here.name)).downtime_ms
+        return (await self._client.done(action, self.here.name, timeout_s=0.0)).downtime_ms
 
     async def virsh(self) -> None:
         disks, address = _disks(self.here), self.there.address
