@@ -112,7 +112,7 @@ def main() -> None:
             start = "boot" if part == "simulated" else part
             file.write_text(_FLEET.format(name=name, image=asked.image, start=start, count=asked.count))
             if part == "simulated":
-                print(luc("deploy", str(file), "--simulated", "--count=10000", "--hosts=500", title=part))
+                print(luc("deploy", str(file), "--simulated", "--count=5000", "--hosts=500", title=part))
                 continue
             if asked.image == "mini":
                 luc("image", "build", "mini")

@@ -56,7 +56,7 @@ def boots(observer: Observer, vms: list[str]) -> dict[str, str]:
 
 
 def is_replicated(client: Client, vm: str) -> bool:
-    return "replicated to" in client.call(requests.Info(vm)).facts
+    return client.call(requests.Info(vm)).facts.get("lost with its host", "").startswith("nothing")
 
 
 def turn(name: str, number: int, vms: list[str], observer: Observer) -> str:

@@ -79,6 +79,7 @@ def remove_groups(h1: Host) -> None:
 
 
 def slow_disk(h1: Host, group: Path) -> None:
+    os.sync()  # else the first flushes wait for the data of the boots
     device = h1.root_dir.stat().st_dev
     limit = f"{os.major(device)}:{os.minor(device)} {DISK_MIBPS << 20}"
     (group / "blkio.throttle.write_bps_device").write_text(limit)
