@@ -21,7 +21,7 @@ from lucos.model import Outcome
 app = typer.Typer()
 
 
-@command(app, "luc deploy storm.luc --watch", "luc deploy storm.luc --simulated --count 10000 --hosts 500")
+@command(app, "luc deploy storm.luc --watch", "luc deploy storm.luc --simulated --count 5000 --hosts 500")
 def deploy(
     cli: Cli,
     file: Annotated[Path, "The VE file (.luc)."],
