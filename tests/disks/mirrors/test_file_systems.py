@@ -136,6 +136,8 @@ def test_a_replica_joins_the_holes_of_a_batch(guest: Guest) -> None:
 
 def test_the_replica_follows_a_trim_that_fails_halfway(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(fd: int, offset: int, size_bytes: int, *, punch: bool) -> None:
+        if fd != guest.mirror.fd:
+            return plain_file.zero_range(fd, offset, size_bytes, punch=punch)
         plain_file.zero_range(fd, offset, size_bytes // 2 + 512, punch=punch)
         raise OSError(errno.ENOSPC, "full")
 
