@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple, Protocol
 
+Range = tuple[int, int]
+"""The begin and the end of a part of a disk, in bytes."""
+
 
 class Extent(NamedTuple):
     """A range of `size_bytes` after the previous extent. A hole reads as zeros and takes no space."""

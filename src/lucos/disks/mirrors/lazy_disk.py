@@ -21,13 +21,13 @@ from lucos.disks.mirrors.local.blocks import PAGE_CHUNKS, PAGE_SHIFT
 from lucos.disks.mirrors.local.copy import LocalCopy
 from lucos.disks.mirrors.local.eviction import Eviction
 from lucos.disks.mirrors.local.masks import CLEAN, DIRTY, ELSEWHERE, FROZEN, LOST, WHOLE
-from lucos.disks.mirrors.local.ranges import Range, batches, joined
+from lucos.disks.mirrors.local.ranges import batches, joined
 from lucos.disks.mirrors.local.unflushed import NOTES_MAX, Unflushed
 from lucos.disks.mirrors.write_gate import Gate
 from lucos.disks.nbd.core import block_map
 from lucos.disks.nbd.core.block_map import BlockMap
 from lucos.disks.nbd.core.channel import Channel
-from lucos.images.disk import Extent
+from lucos.images.disk import Extent, Range
 from lucos.images.drive import unreserved_bytes
 from lucos.images.plain_file import make_hole, splice_all, write_all, zero_range
 from lucos.images.stores import StoreAway

@@ -14,10 +14,10 @@ from lucos.disks.mirrors.lazy_disk import LazyDisk
 from lucos.disks.mirrors.local.blocks import WHOLE
 from lucos.disks.mirrors.local.copy import LocalCopy
 from lucos.disks.mirrors.local.masks import CLEAN
-from lucos.disks.mirrors.local.ranges import Range
 from lucos.disks.mirrors.sealed_disk import SealedDisk
 from lucos.disks.mirrors.transfer import FLUSH_BYTES
 from lucos.images.blobs import Snapshot
+from lucos.images.disk import Range
 from lucos.images.drive import measure_drive
 
 SMALL_SHARE = 0.02

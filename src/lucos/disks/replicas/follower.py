@@ -14,7 +14,6 @@ from lucos.common.errors import LucError
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.handover import pack
 from lucos.disks.mirrors.local.chain import Seal
-from lucos.disks.nbd.core.block_map import Range
 from lucos.disks.nbd.core.channel import Channel
 from lucos.disks.pools.shared import proven
 from lucos.disks.replicas.bitmap import Bitmap
@@ -35,6 +34,7 @@ from lucos.disks.replicas.protocol import (
     encode_change,
     new_id,
 )
+from lucos.images.disk import Range
 from lucos.images.stores.base import Data, NoObject
 
 FAILURES = (OSError, LucError, NoObject)

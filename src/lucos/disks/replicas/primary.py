@@ -24,7 +24,6 @@ from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local.activity_log import COOLED, HOT, UNSURE
 from lucos.disks.mirrors.local.chain import Seal
 from lucos.disks.mirrors.local.masks import DIRTY, ELSEWHERE, FROZEN, LOST, TAKEN
-from lucos.disks.nbd.core.block_map import Range
 from lucos.disks.nbd.core.channel import Channel
 from lucos.disks.pools.layout import shared_pool_of
 from lucos.disks.replicas.bitmap import DIFFERS, SUSPECT
@@ -37,6 +36,7 @@ from lucos.disks.replicas.resync import Resync
 from lucos.disks.replicas.seal_copy import begin_replay
 from lucos.disks.replicas.state import Known, State, read_state, write_state
 from lucos.disks.replicas.writeback import LONG_BYTES, WriteBack
+from lucos.images.disk import Range
 from lucos.images.peers import Peer
 from lucos.images.stores.base import NoObject
 from lucos.images.stores.wire import Dialler

@@ -32,8 +32,8 @@ from lucos.disks.mirrors.local.masks import (
     WHOLE,
     Masks,
 )
-from lucos.disks.mirrors.local.ranges import Range
 from lucos.images import file_systems
+from lucos.images.disk import Range
 from lucos.images.plain_file import can_punch, make_hole, write_all
 
 T = TypeVar("T")

@@ -17,8 +17,9 @@ from lucos.disks.mirrors.local.chain import Chain
 from lucos.disks.mirrors.local.copy import LocalCopy
 from lucos.disks.mirrors.local.layer import Layer
 from lucos.disks.mirrors.local.merge_pace import MergePace, is_nearly_full
-from lucos.disks.mirrors.local.ranges import Range, joined
+from lucos.disks.mirrors.local.ranges import joined
 from lucos.disks.mirrors.local.unflushed import Unflushed
+from lucos.images.disk import Range
 from lucos.images.drive import unreserved_bytes
 from lucos.images.plain_file import drop_cached, make_hole, write_all, zero_range
 

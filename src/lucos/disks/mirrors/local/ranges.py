@@ -1,10 +1,10 @@
-"""Groups byte ranges, so that one system call serves many. A range is its begin and its end."""
+"""Groups byte ranges, so that one system call serves many."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 
-Range = tuple[int, int]
+from lucos.images.disk import Range
 
 
 def joined(ranges: Iterable[Range], may_include: Callable[[int, int], bool] | None = None) -> list[Range]:

@@ -23,9 +23,11 @@ from lucos.common.errors import OperationFailed
 from lucos.disks.mirrors.local.copy import LocalCopy
 from lucos.disks.mirrors.local.layer import Words
 from lucos.disks.mirrors.local.masks import WHOLE
+from lucos.disks.mirrors.local.ranges import joined
 from lucos.disks.mirrors.write_gate import Gate
-from lucos.disks.nbd.core.block_map import CHANGE, BlockMap, Range
+from lucos.disks.nbd.core.block_map import CHANGE, BlockMap
 from lucos.images import plain_file
+from lucos.images.disk import Range
 
 BYTES_MAX = 1 << 20
 """Limit on the bytes copied per flush. Larger flushes get no copies, which would be too slow."""
@@ -56,7 +58,7 @@ class Kept:
             return
         local = self._local
         block = local.block_bytes
-        ranges = _merged(
+        ranges = joined(
             (begin - begin % block, min(end + -end % block, local.size_bytes))
             for begin, end in (notes[at] for at in range(count))
         )
@@ -100,20 +102,6 @@ class Kept:
         if self.notes:
             _buffers.append(self._buffer)
             self._buffer, self._places, self.notes = bytearray(), {}, 0
-
-
-def _merged(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Sort the ranges, and merge overlapping or adjacent ones."""
-    merged: list[tuple[int, int]] = []
-    last_begin = last_end = -1
-    for begin, end in sorted(ranges):
-        if begin > last_end:
-            if last_end > 0:
-                merged.append((last_begin, last_end))
-            last_begin, last_end = begin, end
-        elif end > last_end:
-            last_end = end
-    return [*merged, (last_begin, last_end)]
 
 
 NOTES_MAX = 2 * WRITES_MAX

@@ -1,7 +1,7 @@
 """Tells the compiled core which blocks of a disk it may read and overwrite, and when it may flush.
 
 The map is a cache. It is filled when a request misses, and the disk invalidates what it changes.
-The core logs its writes. Whoever writes, flushes or closes the gate in Python first calls `collect`.
+The core logs its writes. Python calls `collect` before it writes, flushes or closes the gate.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Protocol
 
 from lucos.disks.nbd.core.channel import Channel
 from lucos.disks.nbd.core.library import Batch, Writes, address_of, library
+from lucos.images.disk import Range
 from lucos.images.file_systems import FileSystem
 
 GROUP_CHUNKS = 64
@@ -26,10 +27,6 @@ SLOW_FLUSH_S = 0.02
 CHANGE = Struct(">BQI")
 """Begins each change in a batch: its kind, an offset and a size. Both are whole blocks."""
 _WORD, _PAIR = Struct("=Q"), Struct("=QQ")
-
-
-Range = tuple[int, int]
-"""The begin and the end of a write."""
 
 
 class MappedDisk(Protocol):
@@ -127,6 +124,10 @@ class BlockMap:
                     self.disk.note_writes(ranges, self._changes[: writes.changes_bytes], writes.sync_error)
                 self._granted = False
 
+    def empty_full_log(self) -> None:
+        self.collect()
+        self.disk.shorten_notes()
+
     def revoke_writes(self) -> None:
         """Call this once `overwritable` is False. On return, the core's writes have ended and are noted."""
         with self._lock:
@@ -175,8 +176,7 @@ class BlockMap:
                 self._address, address_of(rest), len(rest), ctypes.byref(log_full)
             )
             if log_full:
-                self.collect()
-                self.disk.shorten_notes()
+                self.empty_full_log()
         return done
 
     def serve(self, primary: Channel, stop: ctypes.c_bool, buffer: memoryview) -> Batch | None:

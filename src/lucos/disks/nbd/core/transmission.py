@@ -72,8 +72,7 @@ class CoreTransmission(Transmission):
                     self._leaving = cursor.draining = True
                     cursor.begin = cursor.end
             elif event == core.NOTES_FULL and self._map:
-                self._map.collect()
-                self._map.disk.shorten_notes()
+                self._map.empty_full_log()
             elif event == core.READ_FAILED:
                 self._do_in_worker(partial(self._read, whole=True), READ, *cursor.failed)
             elif event == core.TURN:
