@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
-from unittest.mock import MagicMock
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
 from lucos.api import requests
 from lucos.api.web import Role
-from lucos.common.errors import Refused, UnknownObject, Unreachable
+from lucos.common.errors import LucError, Refused, UnknownObject, Unreachable
+from lucos.environments.rename import workflow
 from lucos.hypervisors.simulated.crossings import Crossings
 from lucos.model.vefile import VeFile
 from lucos.simulator.invariants.cluster import InvariantViolated
 from lucos.sites.copies import origin
+from lucos.sites.spans import renames
 from support.history.draws import Command
 from support.history.federated import (
     LONG_CUT_S,
@@ -76,19 +78,63 @@ def test_a_recovered_vm_runs_once_when_its_old_site_can_only_call_out(sites):
 TAG, RENAME = requests.TagVe("a", add=("prod",)), requests.Rename("a", "b", restart=True)
 
 
-@pytest.mark.parametrize("changes", [[TAG], [RENAME], [TAG, RENAME]])
-def test_a_lost_part_stops_although_it_has_left_its_other_sites_meanwhile(sites, changes):
+def cut_lyon_with_all_vms(sites):
     do(sites, "hq", requests.Run(file=VeFile(SPANNING)))
     do(sites, "hq", requests.Migrate("a", "lyon"))
     sites.set_outage("lyon", "cut")
-    for change in changes:
-        do(sites, "lyon", change)
+
+
+def declare_lyon_lost_until_it_returns(sites):
     sites.pass_time(LOST_AFTER_S)
     do(sites, "hq", requests.DropSite("a", "lyon", lost=True))
-    assert sites.fleet.running()
     sites.set_outage("lyon", "")
     sites.pass_time(CONTACT_S)
+
+
+def fail_to_rename(sites, site):
+    with pytest.raises(LucError, match="a fault"):
+        sites.ask(RENAME, site)
+
+
+@pytest.mark.parametrize("changes", [[TAG], [RENAME], [TAG, RENAME]])
+def test_a_lost_part_stops_although_it_has_left_its_other_sites_meanwhile(sites, changes):
+    cut_lyon_with_all_vms(sites)
+    for change in changes:
+        do(sites, "lyon", change)
+    assert sites.fleet.running()
+    declare_lyon_lost_until_it_returns(sites)
     assert not sites.fleet.running()
+
+
+def test_a_lost_part_stops_although_its_rename_was_rolled_back(sites, monkeypatch):
+    cut_lyon_with_all_vms(sites)
+    monkeypatch.setattr(workflow, "_shut_down", AsyncMock(return_value="a fault"))
+    fail_to_rename(sites, "lyon")
+    assert sites.fleet.running()
+    declare_lyon_lost_until_it_returns(sites)
+    assert not sites.fleet.running()
+
+
+def test_a_lost_part_stops_although_the_verdict_came_amid_an_interrupted_rename(sites, monkeypatch):
+    cut_lyon_with_all_vms(sites)
+    do(sites, "lyon", TAG)
+    with monkeypatch.context() as patch:
+        patch.setattr(workflow, "move_records", AsyncMock(side_effect=Unreachable("a fault")))
+        fail_to_rename(sites, "lyon")
+        declare_lyon_lost_until_it_returns(sites)
+    sites.pass_time(600.0)
+    assert any(event.kind == "ve.renamed" for event in sites.observe()[1])
+    assert not sites.fleet.running()
+
+
+def test_a_lost_part_stops_although_only_it_has_the_new_name(sites, monkeypatch):
+    do(sites, "hq", requests.Run(file=VeFile(SPANNING)))
+    monkeypatch.setattr(renames, "ask", AsyncMock(side_effect=Unreachable("a fault")))
+    fail_to_rename(sites, "hq")
+    sites.set_outage("lyon", "cut")
+    assert {*sites.fleet.running()} == {"a.x", "b.y"}
+    declare_lyon_lost_until_it_returns(sites)
+    assert {*sites.fleet.running()} == {"a.x"}
 
 
 def test_a_replacement_gets_the_copy_of_a_shop_that_was_lost_before_its_turn(monkeypatch):

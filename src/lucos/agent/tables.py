@@ -29,7 +29,7 @@ from lucos.environments.publishing.ports import NUMBERS, PUBLISHED
 from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.moves import MOVES
-from lucos.environments.records.spans import SPANS
+from lucos.environments.records.spans import LEFT_SPANS, SPANS
 from lucos.environments.records.standbys import STANDBYS
 from lucos.environments.records.undo_log import PARKED, UNDO
 from lucos.environments.records.ves import VES
@@ -54,7 +54,7 @@ from lucos.sites.replacement.fence import FENCED
 from lucos.sites.rollouts.records import EVIDENCE, ROLLOUT_FILES, ROLLOUT_LEASE, ROLLOUT_REPORTS, SIGHTINGS
 from lucos.sites.shared.horizon import HORIZONS
 from lucos.sites.shared.store import SHARED_COPY, SHARED_LEASE
-from lucos.sites.spans.records import LEFT_SPANS, LOSSES
+from lucos.sites.spans.records import LOSSES
 from lucos.sites.split.record import REPORTS, SPLIT
 from lucos.sites.trials.records import TRIALS
 from lucos.sites.verdicts import RELAYED

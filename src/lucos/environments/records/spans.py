@@ -69,6 +69,31 @@ class Span(msgspec.Struct, frozen=True):
 SPANS = Table("span/", Span, secrets=(Secret.GUESTS,))
 
 
+class LeftSpan(msgspec.Struct, frozen=True):
+    """This site has left a span with all its VMs, as the VE `ve`. The `untold` members do not know that."""
+
+    span_id: str
+    ve: str
+    untold: tuple[str, ...]
+
+
+class LeftSpans(msgspec.Struct, frozen=True):
+    latest: tuple[LeftSpan, ...] = ()
+
+    def adding(self, left: LeftSpan) -> LeftSpans:
+        return LeftSpans((left, *(it for it in self.latest if it.span_id != left.span_id))[:LEFT_SPANS_MAX])
+
+    def renaming(self, old_ve: str, new_ve: str) -> LeftSpans:
+        return LeftSpans(tuple(replace(it, ve=new_ve) if it.ve == old_ve else it for it in self.latest))
+
+    def ve_for(self, span_id: str, site: str) -> str:
+        return next((it.ve for it in self.latest if it.span_id == span_id and site in it.untold), "")
+
+
+LEFT_SPANS_MAX = 500
+LEFT_SPANS = Table("sites/left-spans", LeftSpans)
+
+
 async def shared_with(caller: Caller, ve: str, span_id: str, peer: str) -> Span:
     """Raises `Forbidden` unless the site `peer` is a member of that VE."""
     return _shared(await SPANS.get(caller, ve), ve, span_id, peer)
@@ -137,6 +162,10 @@ async def record_home(caller: Caller, vm: str, home: Home | None) -> None:
 
 def renamed_revision(revision: str, names: NameChange) -> str:
     return f"{revision}>{names.old}>{names.new}"
+
+
+def before_rename(revision: str) -> str:
+    return revision.partition(">")[0]
 
 
 def check_names_agree(parts: Mapping[str, PartState]) -> None:

@@ -27,7 +27,7 @@ from lucos.environments.messages import FinishRename, RenameVe, SwitchVe
 from lucos.environments.name_lookup import doing, instances_of, locations, resolve_ve
 from lucos.environments.ownership import check_own
 from lucos.environments.publishing.ports import notify_hosts
-from lucos.environments.records.spans import SPANS
+from lucos.environments.records.spans import LEFT_SPANS, SPANS
 from lucos.environments.records.ves import VES, Gone
 from lucos.environments.rename.checks import check_free, check_rename, new_ids
 from lucos.environments.rename.intent import RENAMES, Intent, Overtaken, Phase, advance, writing
@@ -164,6 +164,8 @@ async def _commit(calls: Calls, intent: Intent) -> list[RecordChange]:
         return [*changes, writing(record.key, record, renamed(ve, names))]
     if await VES.record(calls, names.new_ve):
         raise AlreadyExists(f"a VE called {names.new_ve} exists already")
+    if left := await LEFT_SPANS.record(calls, ""):
+        changes = [*changes, writing(left.key, left, LEFT_SPANS.value(left).renaming(ve.name, names.new_ve))]
     placeholder = VirtualEnvironment(
         ve.name, (), state=VeState.STOPPED, life=intent.id, owner=ve.owner, renaming=ve.name
     )

@@ -32,14 +32,21 @@ from lucos.common.tasks import try_all
 from lucos.control.context import Context
 from lucos.control.orders import abort_moves
 from lucos.control.queries.trackers import survey_of
-from lucos.environments.records.spans import SPANS, Span, check_names_agree, check_not_moving
+from lucos.environments.records.spans import (
+    LEFT_SPANS,
+    SPANS,
+    LeftSpan,
+    LeftSpans,
+    Span,
+    check_names_agree,
+    check_not_moving,
+)
 from lucos.environments.records.ves import VES
 from lucos.environments.waiting.obstacles import check_no_checkpoint, check_still
 from lucos.environments.waiting.queue import Occupied
 from lucos.model import Outcome, VirtualEnvironment
 from lucos.model.ve.span import MEMBERS_MAX, PartState, SpanChange, SpanRef
 from lucos.resources.vm_orders import Wait
-from lucos.sites.spans.records import LEFT_SPANS, LeftSpan, LeftSpans
 
 STATE_S = 30.0
 PROBE_S = 5.0
@@ -257,13 +264,11 @@ async def without_absent(context: Context, span: Span) -> Span:
     return replace(await span_of(context, name) or span, members=(here,))
 
 
-async def note_absent(
-    context: Context, name: str, sites: Iterable[str], new_name: str = "", *, dry_run: bool = False
-) -> None:
+async def note_absent(context: Context, name: str, sites: Iterable[str], *, dry_run: bool = False) -> None:
     """Before a VE leaves these sites. They may still declare this site lost, and create its VMs again."""
     if others := sorted({*sites} - {context.agent.sites.name}):
         if not dry_run and (span := await span_of(context, name)):
-            left = LeftSpan(span.id, new_name or name, (*others,))
+            left = LeftSpan(span.id, name, (*others,))
             await LEFT_SPANS.update(context.whole_agent, "", lambda old: (old or LeftSpans()).adding(left))
         why = "which has none of its VMs, and cannot be asked now"
         await context.warn(

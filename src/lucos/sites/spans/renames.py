@@ -55,8 +55,9 @@ async def rename_whole(context: Context, request: Rename, span: Span) -> Renamed
         hint = f"allow that with `restart`, or luc stop {names.old} first"
         raise Refused(f"a rename shuts down {listed(plan.restarts, 3)}", hint=hint)
     if not done:
+        await note_absent(context, names.old_ve, {*span.members} - {*members})
         async with changing(context, next_revision(span.ve, parts, owners), parts, SpanChange.RENAME):
-            await note_absent(context, names.old_ve, {*span.members} - {*members}, names.new_ve)
+            pass
     results = await _rename_each(context, request, step, parts)
     if renamed := await span_of(unconfined(context), names.new_ve):
         await finish(context, replace(renamed.ve, sites=dict.fromkeys(members, ())))

@@ -30,7 +30,6 @@ from lucos.sites.copies.approval import approve_standby
 from lucos.sites.copies.renames import expect_rename
 from lucos.sites.networks.hooks import spans_changed
 from lucos.sites.spans.coordinator import span_of
-from lucos.sites.spans.records import LEFT_SPANS
 from lucos.sites.spans.renames import rename_whole
 
 
@@ -85,6 +84,5 @@ async def _rename(
         if request.dry_run:
             return result
         outcomes = await managed(context, order, about)
-    await LEFT_SPANS.update(agent, "", lambda old: old and old.renaming(names.old_ve, names.new_ve))
     await approve_standby(context, replace(ve, name=names.new_ve))
     return replace(result, outcomes=(*outcomes,))
