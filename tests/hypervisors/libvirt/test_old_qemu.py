@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 import json
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import pytest
 
 from lucos.actors.ports import Perform
 from lucos.common.errors import Refused
+from lucos.disks.migration.tunnel import Way
 from lucos.hypervisors.libvirt.adapter import LibvirtHypervisor
+from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.hypervisors.libvirt.domains import Domains
-from lucos.model import Migrate
+from lucos.model import Migrate, VmSpec
 
 
 class Migrated(Exception):
@@ -52,3 +55,15 @@ def test_old_qemu_migrates_when_forced_and_new_qemu_always(monkeypatch: pytest.M
     for major, force in ((7, True), (8, False), (10, False)):
         with pytest.raises(Migrated):
             migrate(monkeypatch, major, force=force)
+
+
+@pytest.mark.parametrize(("major", "streams"), [(7, None), (8, None), (9, 4)])
+def test_old_qemu_sends_one_stream(monkeypatch: pytest.MonkeyPatch, major: int, streams: int | None) -> None:
+    monkeypatch.setattr("os.cpu_count", lambda: 16)
+    vm = VmSpec("ve.vm", "ve", "debian", memory_mib=8192)
+    domains = MagicMock(_lv=libvirt(), spec_of=lambda _: vm, _qemu_major=lambda _: major)
+    way = Way("libvirt", "memory", framed=True, lan=True)
+    Domains.migrate(domains, vm.id, way, 0.0, Perform(1, Migrate(vm.id, "h1", "h2")))
+    with domains._apart() as apart:
+        _, parameters, _ = apart.lookupByUUIDString().migrateToURI3.call_args.args
+    assert parameters.get("parallel.connections") == streams

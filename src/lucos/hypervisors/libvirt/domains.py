@@ -57,6 +57,8 @@ from lucos.model import (
 # Pause reasons of a failed disk: 5, or 0 (unknown) if it fails again at once. 1 is a user, 2 a migration.
 _PAUSED_BY_DISK = (0, 5)
 _STREAMS_MAX = 4
+_STREAMS_SINCE_QEMU = 9
+"""An older source can crash if a stream fails early, and QEMU 9.2.0 misreads its streams."""
 _STREAM_MIB, _STREAM_MIBPS = 1024, 50  # the memory and the bandwidth that are worth a stream
 
 
@@ -302,12 +304,15 @@ class Domains(Machines):
 
     # --- Migration ----------------------------------------------------------------------------------
 
-    def check_migration(self, vm: str) -> None:
-        """Refuse QEMU before version 8. It asks the process, which may be older than the installed QEMU."""
+    def _qemu_major(self, vm: str) -> int:
+        """Asks the process, which may be older than the installed QEMU."""
         import libvirt_qemu
 
         answer = libvirt_qemu.qemuMonitorCommand(self.find(vm), '{"execute": "query-version"}', 0)
-        if (major := json.loads(answer)["return"]["qemu"]["major"]) < 8:
+        return int(json.loads(answer)["return"]["qemu"]["major"])
+
+    def check_migration(self, vm: str) -> None:
+        if (major := self._qemu_major(vm)) < 8:
             raise Refused(
                 f"{vm} runs on QEMU {major}, which can corrupt the memory of a guest that migrates live",
                 hint=f"install QEMU 8 or later, then stop and start {vm}; or force the migration",
@@ -327,9 +332,10 @@ class Domains(Machines):
             xml = domain.XMLDesc(lv.VIR_DOMAIN_XML_MIGRATABLE)
             parameters[lv.VIR_MIGRATE_PARAM_DEST_XML] = on_nodes(xml, request.numa_nodes)
         flags = lv.VIR_MIGRATE_LIVE | lv.VIR_MIGRATE_PEER2PEER | lv.VIR_MIGRATE_AUTO_CONVERGE
+        streams = stream_count(way, self.spec_of(vm).memory_mib, bandwidth_mibps)
         if request.post_copy:
             flags |= lv.VIR_MIGRATE_POSTCOPY  # QEMU 10.0 refuses it with several streams
-        elif (streams := stream_count(way, self.spec_of(vm).memory_mib, bandwidth_mibps)) > 1:
+        elif streams > 1 and self._qemu_major(vm) >= _STREAMS_SINCE_QEMU:
             flags |= lv.VIR_MIGRATE_PARALLEL
             parameters[lv.VIR_MIGRATE_PARAM_PARALLEL_CONNECTIONS] = streams
         with self._apart() as apart:
