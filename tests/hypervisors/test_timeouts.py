@@ -61,3 +61,8 @@ def test_how_long_it_takes_is_told_while_it_can_be_known() -> None:
 def test_only_a_guest_that_outpaces_a_working_link_writes_too_fast() -> None:
     assert str(MigrationProgress(1.0, 100.0, 100.0, 0.0, 1)) == "0 %, 0 MiB/s"
     assert "writes too fast" in str(copying(41, 100.0, 90.0))
+
+
+def test_neither_a_burst_nor_the_end_of_a_pass_promises_the_end_of_the_migration() -> None:
+    burst = MigrationProgress(60.0, 1000.0, 250.0, rate_mibps=125.0, rounds=1, sent_mib=300.0)
+    assert str(burst) == "75 %, 5 MiB/s, pass 1 ends in 50 s"

@@ -119,9 +119,12 @@ class MigrationProgress(msgspec.Struct, frozen=True):
     can_wait: bool = False
 
     def __str__(self) -> str:
-        text = f"{self.done_pct:.0f} %, {_rate(self.rate_mibps)}"
-        if self.left_s is not None:
-            return f"{text}, {lasted(self.left_s)} left"
+        # QEMU's rate is that of the last 100 ms, which buffers and compression inflate.
+        mean_mibps = self.sent_mib / self.elapsed_s if self.elapsed_s else 0.0
+        rate_mibps = self.rate_mibps and (mean_mibps or self.rate_mibps)
+        text = f"{self.done_pct:.0f} %, {_rate(rate_mibps)}"
+        if self.left_s is not None:  # what the guest writes meanwhile is known only after the pass
+            return f"{text}, pass {self.rounds or 1} ends in {lasted(self.memory_remaining_mib / rate_mibps)}"
         # The rate is 0 before its first measurement, and while the link stalls.
         return f"{text}, slowing the guest down, which writes too fast" if self.rate_mibps > 0 else text
 

@@ -162,7 +162,7 @@ SETTINGS = (
         Changes.LIVE,
         Owners.ANY,
         _DowntimeMs,
-        Option("Let a live migration pause it for up to MS milliseconds; 0 for the default, 1000.", "MS"),
+        Option("Let a live migration pause it for up to MS ms: 50 to 10000; 0 for the default, 1000.", "MS"),
         since="0.5.0",
     ),
 )

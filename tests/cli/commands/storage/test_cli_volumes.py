@@ -12,6 +12,8 @@ from msgspec.structs import replace
 
 from lucos.actors import address
 from lucos.agent.operations.pools import _with_details
+from lucos.api.answers import Info
+from lucos.cli.commands.vms.status import _info_lines
 from lucos.control.queries.trackers import lineages_of
 from lucos.environments.messages import ENVIRONMENTS, RunVe
 from lucos.environments.vefile.reader import parse_ve
@@ -329,3 +331,9 @@ def test_a_pool_marks_stopped_and_trashed_disks(shop):
     for command, state in (("ps", "in use"), ("stop shop", "stopped"), ("rm shop --yes", "in the trash")):
         shop.does(*command.split())
         assert asyncio.run(_with_details(shop.agent, rows))[0].disks[0].state == state
+
+
+@pytest.mark.parametrize("why", ["", "copying it to h2: 1 MiB left"])
+def test_info_says_either_degraded_or_replicated(why: str) -> None:
+    text = "\n".join(_info_lines(Info("disk", "data", facts={"degraded": why, "replicated to": "h2"})))
+    assert ("degraded" in text, "replicated to" in text) == (bool(why), not why)

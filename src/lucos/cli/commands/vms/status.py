@@ -204,6 +204,8 @@ def _info_lines(found: Info) -> list[str]:
     if found.spec:
         pairs |= _spec_facts(found.spec)
     pairs |= {_LABELS.get(key, key): fact(value) for key, value in found.facts.items()}
+    if pairs.get("degraded"):
+        pairs.pop("replicated to", None)  # it would read as safe
     if found.kind == "ve" and len(found.vms) == 1:
         pairs["its vm"] = f"luc info {found.vms[0].id} says more"
     title = f"{_LABELS.get(found.kind, found.kind)} {found.name}"
