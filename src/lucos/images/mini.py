@@ -43,12 +43,13 @@ _APPLETS_CONSOLE = ("cttyhack", "dmesg", "free", "kill", "ls", "mkdir", "ps", "t
 
 # Without no_timer_check, Linux panics if a busy host holds it up while it tries its timer.
 # The self-tests of ciphers, which this guest never uses, would take a fifth of its boot.
+# All its processes are root's, so page table isolation protects nothing. It would stretch a second of `work`.
 _SYSLINUX = """\
 DEFAULT mini
 LABEL mini
 KERNEL vmlinuz
 INITRD initrd
-APPEND console=ttyS0 quiet panic=-1 no_timer_check cryptomgr.notests
+APPEND console=ttyS0 quiet panic=-1 no_timer_check cryptomgr.notests pti=off
 """
 
 Progress = Callable[[str], None]
