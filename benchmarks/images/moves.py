@@ -84,15 +84,19 @@ def delayed(port: int, round_trip_s: float) -> Iterator[int]:
             process.join()
 
 
-def precopy(host: Host, port: int) -> None:
+def precopy(host: Host, port: int, disk: str = "disk") -> None:
     there = f"{ADDRESS}:{port}"
-    while control.ask(host.folder, protocol.Precopy(disk="disk", address=there)) is not None:
+    while control.ask(host.folder, protocol.Precopy(disk=disk, address=there)) is not None:
         time.sleep(0.02)
 
 
-def our_copy_s(host: Host, port: int) -> float:
-    took_s = timed(partial(precopy, host, port))
-    control.ask(host.folder, protocol.Keep(disk="disk", address=f"{ADDRESS}:{port}"))
+def our_copy_s(source: Path, host: Host, port: int) -> float:
+    """Of a new disk, because a second copy would resume the first."""
+    disk = f"d{time.monotonic_ns()}"
+    subprocess.run(["nbdcopy", "--flush", source, host.attach(disk, disk, COPY_BYTES, HOST)], check=True)
+    os.sync()
+    took_s = timed(partial(precopy, host, port, disk))
+    control.ask(host.folder, protocol.Keep(disk=disk, address=f"{ADDRESS}:{port}"))
     return took_s
 
 
@@ -118,9 +122,6 @@ def show_copies(console: Console) -> None:
         with source.open("wb") as file:
             for _ in range(COPY_BYTES // MIB):
                 file.write(os.urandom(MIB))
-        subprocess.run(
-            ["nbdcopy", "--flush", source, host.attach("disk", "db", COPY_BYTES, HOST)], check=True
-        )
         os.sync()
         tls = "--tls=require", f"--tls-certificates={keys}", "--tls-verify-peer"
         kit = "nbdkit", "-f", "-P", sign, "-i", ADDRESS, "-p", str(port), *tls, "file", target
@@ -129,7 +130,7 @@ def show_copies(console: Console) -> None:
         far = [servers.enter_context(delayed(each, 0.04)) for each in near]
         for round_trip_ms, (ours, peer) in ((0, near), (40, far)):
             copies = {
-                "ours": partial(our_copy_s, host, ours),
+                "ours": partial(our_copy_s, source, host, ours),
                 "peer": partial(nbdcopy_s, source, target, keys, peer),
             }
             runs = [
