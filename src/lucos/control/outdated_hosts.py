@@ -37,9 +37,10 @@ async def refuse_beside_outdated(agent: AgentContext) -> None:
 async def refuse_newer_settings(agent: AgentContext, vms: Sequence[VmSpec]) -> None:
     """Raise `Refused` if a VM has a setting that a host would drop, as during a rolling upgrade."""
     for row in SETTINGS:
-        is_used = row.since and any(row.value_in(vm) is not None for vm in vms)
-        if is_used and (older := await agent.roster.older_than(row.since)):
-            why = f"{row.name} needs LUC OS {row.since} on all hosts, but it is older on {listed(older, 3)}"
+        vm = next(filter(row.is_new_in, vms), None) if row.since else None
+        if vm and (older := await agent.roster.older_than(row.since)):
+            what = f'{row.name} = "{row.value_in(vm)}"' if row.new_values else row.name
+            why = f"{what} needs LUC OS {row.since} on all hosts, but it is older on {listed(older, 3)}"
             raise Refused(why, hint=f"run luc cluster upgrade first, or leave {row.name} out")
 
 

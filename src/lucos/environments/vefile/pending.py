@@ -11,7 +11,7 @@ from lucos.model import HOST_CPU, Hardware, Instance, Platform, VmSpec, VmState
 from lucos.model.ve.changes import Change, When
 from lucos.model.vm.features import unusual
 from lucos.model.vm.fields import VM_FIELDS, Changes
-from lucos.model.vm.hardware import TUNING
+from lucos.model.vm.hardware import COLD_BUSES, TUNING
 from lucos.model.vm.limits import MEMORY_STEP_MIB
 
 _NICS = ("lan", "cards", "interface")
@@ -104,8 +104,8 @@ def why_not_live(field: str, running: Instance, wanted: VmSpec, platform: Platfo
     """Why this VM cannot get the CPUs, memory, disks or NICs that others get while they run; else ""."""
     if field in _NICS:
         return why_nics_stay(running, wanted, platform)
-    if field == "disks" and running.spec.hardware.settled().disk_bus == "sata":
-        return "SATA has no hotplug"
+    if field == "disks" and (bus := running.spec.hardware.settled().disk_bus) in COLD_BUSES:
+        return f"{COLD_BUSES[bus]} has no hotplug"
     if field not in _GROWING:
         return why_no_hotplug(running, platform) if field in ("disks", "disk_gib", "limits") else ""
     maximum, step = _GROWING[field]

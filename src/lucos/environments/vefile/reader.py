@@ -60,7 +60,7 @@ from lucos.model.vefile import VeFile
 from lucos.model.vm.data_disk import DISKS_MAX, DiskGib, DiskName
 from lucos.model.vm.durability import HOST, OTHER_SITE, REPLICATED, TO_SITE, Replica, VeDurability
 from lucos.model.vm.fields import SMALL_MIB, VmTable
-from lucos.model.vm.hardware import CD_DRIVES
+from lucos.model.vm.hardware import BIOS_ONLY_BUSES, CD_DRIVES
 from lucos.model.vm.limits import Limits
 from lucos.model.vm.near import USERS, checked_near
 from lucos.model.vm.pools import PoolName
@@ -532,6 +532,10 @@ def _machine(content: _File, number: int, places: Places) -> tuple[Hardware, tup
     if (hardware.firmware, hardware.machine) == ("secure-boot", "pc"):
         place = ("vm", number) if group.machine else ("ve", 0)
         raise places.error("secure boot needs the machine q35", *place, "machine", hint="leave machine out")
+    if hardware.disk_bus in BIOS_ONLY_BUSES and hardware.firmware not in (None, "bios"):
+        place = ("vm", number) if group.disk_bus else ("ve", 0)
+        why = f"UEFI cannot boot from {hardware.disk_bus}"
+        raise places.error(why, *place, "disk_bus", hint='write disk_bus = "sata"')
     hardware = _tuned(hardware, group, number, places)
     cpus, parts = group.cpu_max or group.cpu, {"sockets": hardware.sockets, "threads": hardware.threads}
     if cpus % ((hardware.sockets or 1) * (hardware.threads or 1)):

@@ -36,6 +36,7 @@ from lucos.hypervisors.libvirt.xml.domain import (
 )
 from lucos.hypervisors.libvirt.xml.hardware import IO_THREAD
 from lucos.model import DataDisk, VmSpec
+from lucos.model.vm.hardware import COLD_BUSES
 from lucos.model.vm.nics import nics_of, with_nics_of
 from lucos.storage import protocol
 
@@ -161,9 +162,9 @@ class Hotplug(SpecChanges):
         """Apply a new spec to a VM. What cannot change while the VM runs stays as it is."""
         vm = spec.id
         disks, wanted = {disk.name: disk for disk in known.disks}, {disk.name for disk in spec.disks}
-        if known.hardware.settled().disk_bus == "sata" and disks.keys() != wanted:
+        if (bus := known.hardware.settled().disk_bus) in COLD_BUSES and disks.keys() != wanted:
             raise Refused(
-                f"{vm} has SATA disks, which cannot be attached or detached while it runs",
+                f"{vm} has {COLD_BUSES[bus]} disks, which cannot be attached or detached while it runs",
                 hint=f"luc stop {vm}",
             )
         if spec.limits != known.limits:  # first, as a host may refuse them

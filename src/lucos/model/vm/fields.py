@@ -69,7 +69,7 @@ class Setting(NamedTuple):
     """A field of the record `VmSpec`, or of its `Hardware`.
 
     `kind`, `default`: those of the key in [[vm]]. Without a kind, the VE file's reader fills the field.
-    `since`: the release that all hosts need before a VM can have the setting.
+    `since`: the release that all hosts need before a VM can have the setting, or one of its `new_values`.
     """
 
     name: str
@@ -80,6 +80,7 @@ class Setting(NamedTuple):
     default: object = None
     record: type[VmSpec | Hardware] = VmSpec
     since: str = ""
+    new_values: tuple[str, ...] = ()
 
     @property
     def bare_kind(self) -> Any:
@@ -90,6 +91,11 @@ class Setting(NamedTuple):
         """None if it is unset."""
         value = getattr(vm.hardware if self.record is Hardware else vm, self.name)
         return None if value is msgspec.UNSET else value
+
+    def is_new_in(self, vm: VmSpec) -> bool:
+        """Whether the VM needs the release `since`."""
+        value = self.value_in(vm)
+        return value in self.new_values if self.new_values else value is not None
 
 
 def _hardware(name: str, owners: Owners, kind: Any = None, option: Option | None = None) -> Setting:
@@ -139,7 +145,9 @@ SETTINGS = (
     Setting("pool", Changes.LIVE, Owners.CHECKED, PoolName),
     Setting("devices", Changes.RESTART, Owners.ANY, _Devices),
     Setting("image_hardware", Changes.ELSEWHERE, Owners.NONE),
-    *(_hardware(name, Owners.ANY) for name in ("firmware", "tpm", "machine", "disk_bus", "card_model")),
+    *(_hardware(name, Owners.ANY) for name in ("firmware", "tpm", "machine")),
+    _hardware("disk_bus", Owners.ANY)._replace(since="0.5.0", new_values=("pvscsi", "lsi-sas")),
+    _hardware("card_model", Owners.ANY)._replace(since="0.5.0", new_values=("vmxnet3",)),
     *(_hardware(name, Owners.ANY) for name in ("clock", "os", "sockets", "threads", "network_boot")),
     _hardware(
         "dedicated_cores",

@@ -11,8 +11,12 @@ from lucos.model.ready import ready
 
 Firmware = Literal["bios", "uefi", "secure-boot"]
 Machine = Literal["pc", "q35"]
-DiskBus = Literal["virtio", "scsi", "sata"]
-NicModel = Literal["virtio", "e1000e"]
+DiskBus = Literal["virtio", "scsi", "sata", "pvscsi", "lsi-sas"]
+NicModel = Literal["virtio", "e1000e", "vmxnet3"]
+BIOS_ONLY_BUSES = ("pvscsi", "lsi-sas")
+"""Debian's OVMF has no drivers for them."""
+COLD_BUSES = {"sata": "SATA", "lsi-sas": "LSI SAS"}
+"""The buses without hotplug, with their names in messages."""
 Clock = Literal["utc", "local"]
 System = Literal["windows", "other"]
 NetworkBoot = Literal["never", "first", "last"]
@@ -75,7 +79,9 @@ class Hardware(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
         if firmware == "secure-boot" and self.machine == "pc":
             firmware = "uefi"  # only the image asked for it
         disk_bus, card_model = wanted.disk_bus or "virtio", wanted.card_model or "virtio"
-        express = firmware != "bios" or disk_bus == "sata" or card_model == "e1000e"
+        if disk_bus in BIOS_ONLY_BUSES and firmware != "bios":  # the image asked for one of the two
+            firmware, disk_bus = ("bios", disk_bus) if self.disk_bus else (firmware, "sata")
+        express = firmware != "bios" or disk_bus not in ("virtio", "scsi") or card_model != "virtio"
         return Hardware(
             firmware=firmware,
             tpm=bool(wanted.tpm),

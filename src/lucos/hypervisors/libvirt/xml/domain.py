@@ -24,6 +24,7 @@ from lucos.hypervisors.common.guest.identity import shown, words_of
 from lucos.hypervisors.libvirt.xml.board import board_xml
 from lucos.hypervisors.libvirt.xml.hardware import (
     IO_THREAD,
+    SCSI_ADAPTERS,
     clock_xml,
     controllers_xml,
     features_xml,
@@ -54,6 +55,7 @@ FIRST_DISK = "vda"
 _FURTHER = [f"vd{letter}" for letter in ascii_lowercase if letter not in "abef"]
 """Device names of data disks. The letter is the bus position: b is for cloud-init, e and f are for CDs."""
 _CD_DRIVES = ("sde", "sdf")
+_FIRST_WWN = 0x3525_4001_0000_0000  # locally assigned
 
 # How often guests report their memory.
 BALLOON_PERIOD_S = 10
@@ -190,9 +192,20 @@ def _boot_xml(spec: VmSpec, device: str) -> str:
 
 def _disk_xml(export: str, device: str, bus: str | None, socket: Path, more: str) -> str:
     bus = bus or "virtio"
+    if bus in SCSI_ADAPTERS:
+        bus, more = "scsi", more + _scsi_target_xml(bus, device)
     # On SCSI the controller has the thread. SATA cannot have one.
     thread = f" iothread='{IO_THREAD}'" if bus == "virtio" else ""
     return _DISK.format(source=_source_xml(export, socket), device=device, bus=bus, thread=thread, more=more)
+
+
+def _scsi_target_xml(bus: str, device: str) -> str:
+    """libvirt would give each disk a LUN, but these controllers have one disk per target."""
+    position = [FIRST_DISK, *_FURTHER].index(device)
+    controller, target = divmod(position, SCSI_ADAPTERS[bus][1])
+    # The WWN is the disk's SAS address, without which Linux ignores it.
+    wwn = f"<wwn>{_FIRST_WWN + position:x}</wwn>" if bus == "lsi-sas" else ""
+    return f"{wwn}<address type='drive' controller='{controller}' bus='0' target='{target}' unit='0'/>"
 
 
 def _source_xml(export: str, socket: Path) -> str:

@@ -7,12 +7,15 @@ from collections.abc import Iterator
 from lucos.disks.guest.nvram import places
 from lucos.images.uefi import FIRMWARE_FILES
 from lucos.model import Hardware
+from lucos.model.vm.data_disk import DISKS_MAX
 
 # q35 needs a port for each device: five that any VM may have, and four for hot-plugged disks and NICs.
 _PORTS = 5 + 4
 _QUEUES_MAX = 8
 IO_THREAD = 1
 """The id of the thread that serves a VM's disks, so that they do not wait for QEMU's main loop."""
+SCSI_ADAPTERS = {"pvscsi": ("vmpvscsi", 16), "lsi-sas": ("lsisas1068", 8)}
+"""libvirt's model for each of these buses, and the targets that guests find on one controller."""
 
 # The Hyper-V enlightenments that QEMU recommends (docs/system/i386/hyperv.rst) and that need no CPU feature.
 # evmcs is Intel's, avic needs APIC virtualization, and reenlightenment ties a VM to its TSC frequency.
@@ -87,5 +90,9 @@ def controllers_xml(hardware: Hardware, disks_and_nics: int) -> Iterator[str]:
     yield "<input type='tablet' bus='usb'/>"
     if hardware.disk_bus == "scsi":
         yield f"<controller type='scsi' model='virtio-scsi'><driver iothread='{IO_THREAD}'/></controller>"
+    if hardware.disk_bus in SCSI_ADAPTERS:
+        model, targets = SCSI_ADAPTERS[hardware.disk_bus]
+        for index in range(DISKS_MAX // targets + 1):
+            yield f"<controller type='scsi' index='{index}' model='{model}'/>"
     if hardware.tpm:
         yield "<tpm model='tpm-tis'><backend type='emulator' version='2.0' persistent_state='yes'/></tpm>"
