@@ -141,6 +141,43 @@ def test_a_replugged_usb_device_stays_with_its_vm(host):
     assert [it.vm for it in host.devices.rows(dict, only_members=True)] == [""]
 
 
+@pytest.mark.parametrize(
+    ("serial", "product", "seen"),
+    [
+        ("A50285BI", "modem", "before"),
+        ("A50285BI", "modem", "later"),
+        ("", "modem", "later"),
+        ("A50285BI", "scale", "never"),
+        ("0123456789ABCDEF", "modem", "never"),
+    ],
+)
+def test_a_twin_does_not_take_the_place_of_an_unplugged_device(host, serial, product, seen):
+    def plug(*ports):
+        host.unplug_all()
+        controller = host.pci("01:00.0", XHCI, 1)
+        for port in ports:
+            host.usb(controller, f"1-{port}", serial=serial, product="modem" if port == 4 else product)
+        host.reboot()
+        return host.members()
+
+    plug(*((3, 4) if seen == "before" else (4,)))
+    host.add("1-4")
+    if seen == "later":
+        plug(3, 4)
+    assert plug(3) == {"1-4": "is missing"}
+    assert plug(3, 4) == {"1-4": ""}
+
+
+def test_a_drive_with_the_same_serial_number_stays_with_the_host(host):
+    for port in (1, 2):
+        put(host.pci(f"0{port}:00.0", NVME, port) / "nvme/nvme0", serial="cheap")
+    host.add("01:00.0")
+    host.unplug_all()
+    put(host.pci("02:00.0", NVME, 2) / "nvme/nvme0", serial="cheap")
+    host.devices.refresh(dict)
+    assert (host.members(), host.detached()) == ({"01:00.0": "is missing"}, set())
+
+
 def test_devices_are_recognised_at_other_addresses(host):
     def plug(gpu, drive, twin, nic, bus):
         host.unplug_all()

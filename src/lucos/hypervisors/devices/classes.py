@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.api.requests.nodes import DeviceRow
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import OperationFailed
 from lucos.hypervisors.devices.discovery import Device
 from lucos.model.ready import ready
+
+# What chips report if the maker of the device has set no number. PCI devices have their function after it.
+_DEFAULT_SERIAL = re.compile(r"(0*1?|0?12345(6(7(8(90?(AB(CDEF?)?)?)?)?)?)?)(\.\d)?", re.IGNORECASE)
 
 
 @ready
@@ -23,6 +28,7 @@ class Member(msgspec.Struct, frozen=True, omit_defaults=True):
     of this model, so the model identifies one that has no serial number.
     `source`: what a domain calls the USB device. It outlasts a replug while that domain runs.
     `identifiers`: those of the group's NICs and drives when it was added.
+    `shared_serial`: other devices have its serial number, so only its slot identifies it.
     """
 
     name: str
@@ -37,14 +43,46 @@ class Member(msgspec.Struct, frozen=True, omit_defaults=True):
     allow_no_reset: bool = False
     source: str = ""
     identifiers: frozenset[str] = frozenset()
+    shared_serial: bool = False
+    product: str = ""
 
     def row(self) -> DeviceRow:
         return DeviceRow(self.address, self.bus, self.model, device_class=self.name)
 
 
+def noting_twins(member: Member, members: Sequence[Member], devices: Sequence[Device]) -> Member:
+    """Evidence that has once fitted another device never counts again."""
+    alike = _of_model(member, devices)
+    if member.serial:
+        is_shared = (
+            _DEFAULT_SERIAL.fullmatch(member.serial) or sum(it.serial == member.serial for it in alike) > 1
+        )
+        return replace(member, shared_serial=True) if is_shared else member
+    if not member.any_slot:
+        return member
+    units = {it.address if member.vfs else it.group[0].address for it in alike}
+    peers = sum((it.name, it.model) == (member.name, member.model) for it in members)
+    return replace(member, any_slot=len(units) <= peers)
+
+
+def _of_model(member: Member, devices: Sequence[Device]) -> list[Device]:
+    return [it for it in devices if (it.bus, it.model) == (member.bus, member.model)]
+
+
+def _is_in_place(member: Member, device: Device) -> bool:
+    """New firmware may rename a product, so the name counts here only among twins."""
+    is_same = member.slot == device.slot and member.serial == device.serial
+    return is_same and (not member.shared_serial or member.product in ("", device.product))
+
+
+def _has_moved(member: Member, device: Device) -> bool:
+    is_unique = bool(member.serial) and not member.shared_serial
+    return is_unique and member.serial == device.serial and member.product in ("", device.product)
+
+
 _EVIDENCE: tuple[Callable[[Member, Device], bool], ...] = (
-    lambda member, device: member.slot == device.slot and member.serial == device.serial,
-    lambda member, device: bool(member.serial) and member.serial == device.serial,
+    _is_in_place,
+    _has_moved,
     lambda member, device: member.slot == device.slot and device.serial is None,
     lambda member, device: member.any_slot and not member.serial and not device.serial,
 )
@@ -56,7 +94,7 @@ def recognise(members: Sequence[Member], devices: Sequence[Device]) -> dict[Memb
     taken: set[str] = set()
     for fits in _EVIDENCE:
         for member in (it for it in members if it not in found):
-            alike = (it for it in devices if (it.bus, it.model) == (member.bus, member.model))
+            alike = _of_model(member, devices)
             if device := next((it for it in alike if it.address not in taken and fits(member, it)), None):
                 found[member] = device
                 taken |= {it.address for it in ([device] if member.vfs else device.group)}

@@ -82,6 +82,11 @@ class Device(ABC):
         """What a domain calls the device."""
         return self.address
 
+    @property
+    def product(self) -> str:
+        """The name that a USB device gives itself. Products with the same chip may differ only in this."""
+        return "".join(filter(str.isprintable, read(self.path / "product")))
+
     @cached_property
     def real_path(self) -> Path:
         return self.path.resolve()
@@ -211,9 +216,7 @@ class UsbDevice(Device):
         return f"{read(self.path / 'busnum'):0>3}/{read(self.path / 'devnum'):0>3}"
 
     def row(self) -> DeviceRow:
-        return replace(
-            super().row(), description="".join(filter(str.isprintable, read(self.path / "product")))
-        )
+        return replace(super().row(), description=self.product)
 
 
 def has_iommu(root: Path = Path("/")) -> bool:

@@ -12,7 +12,7 @@ from lucos.api.requests.nodes import AddDevices, DeviceRow, RemoveDevices
 from lucos.common.errors import Refused
 from lucos.common.plain import listed
 from lucos.hypervisors.devices.binding import can_reset, is_open
-from lucos.hypervisors.devices.classes import Member, is_selected, recognise
+from lucos.hypervisors.devices.classes import Member, is_selected, noting_twins, recognise
 from lucos.hypervisors.devices.discovery import VFIO, Device, discover
 from lucos.hypervisors.devices.host_use import HostUse
 from lucos.model.vm.counted import device_resource
@@ -49,10 +49,11 @@ class Survey:
         self._holders, self._failures, self._use = dict(holders), failures, HostUse(root)
         self._devices = discover(root)
         self._usb = [it for it in self._devices if it.bus == "usb"]
+        members = [noting_twins(it, members, self._devices) for it in members]
         found = recognise(members, self._devices)
         moved = {old: self._located(old, it) for old, it in found.items()}
         # A detached drive is known only by its slot, so a missing member must not keep that slot.
-        taken = {it.slot for it in moved.values()}
+        taken = {it.slot for it in moved.values() if it.bus == "pci"}
         self.members = [
             moved.get(it) or (replace(it, slot="") if it.serial and it.slot in taken else it)
             for it in members
@@ -67,7 +68,9 @@ class Survey:
         if member.source in self._holders and all(it.source != member.source for it in self._usb):
             self._holders.setdefault(source, self._holders[member.source])
             source = member.source
-        return replace(member, address=device.address, slot=device.slot, source=source)
+        return replace(
+            member, address=device.address, slot=device.slot, source=source, product=device.product
+        )
 
     def units(self) -> Iterator[tuple[Member, Device]]:
         """Each device that counts as one of its class."""
@@ -184,6 +187,7 @@ class Survey:
                 any_slot=not has_twins and lead.kind not in ("storage", "network"),
                 source=known.source if known else "",
                 identifiers=self._identifiers(lead).union(hidden),
+                shared_serial=bool(known and known.shared_serial),
                 vfs=request.vfs,
                 allow_no_reset=request.allow_no_reset,
             )
