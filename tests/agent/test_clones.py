@@ -182,3 +182,14 @@ def test_the_other_nics_keep_their_macs_and_names(luc):
         assert (spec.cards[0], [*nic_numbers(spec).values()]) == (second, numbers)
         again = luc.root(r.Plan(file=wanted))
         assert (again.diff, again.pending) == ((), ())
+
+
+def test_a_clone_drops_the_identity_in_its_user_data_and_a_rename_says_what_stays(luc):
+    data = "#cloud-config\nfqdn: www.example.net\nssh_keys:\n  rsa_private: secret\n"
+    luc.root(r.Run(file=VeFile(f'{WIKI}user_data = "first.yaml"\n', files={"first.yaml": data})))
+    assert "user_data (fqdn, ssh_keys)" in luc.root(r.Clone("wiki.web", "t")).notes[0]
+    clone = record(luc, "t")
+    assert clone.vms[0].cloud_init.user_data == "#cloud-config\nfqdn: t.example.net\n"
+    assert luc.root(r.Plan(file=VeFile(clone.source))).diff == ()
+    assert "keeps its host name" in luc.root(r.Rename("wiki.web", "www", dry_run=True)).notes[0]
+    assert luc.root(r.Rename("wiki", "docs", dry_run=True)).notes == ()

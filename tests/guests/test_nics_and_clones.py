@@ -15,8 +15,11 @@ pytestmark = pytest.mark.lab
 CLOUD = """
 [cloud-init]
 user_data = '''
-#!/bin/sh
-echo ran >>/srv/once
+#cloud-config
+hostname: intranet
+fqdn: intranet.example.net
+ssh_deletekeys: false
+runcmd: [echo ran >>/srv/once]
 '''
 """
 NIC = '[[vm.card]]\nlan = "lab"\naddress = "10.77.98.{}/16"\n'

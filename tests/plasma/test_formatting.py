@@ -10,7 +10,6 @@ from hypothesis import given, settings
 from plasma_scripts import outcome, scripts
 
 from lucos.cli.main import main
-from lucos.common.errors import InputError
 from lucos.environments.vefile.reader import format_ve, parse_ve
 from lucos.plasma import PlasmaErrors, Source, format_script
 from lucos.plasma.formatter import tokens
@@ -137,7 +136,7 @@ count = 2
             "'''\n// Why\n  spread($me);\n\n\n ban($me, h1);'''",
             "'''\n// Why\nspread($me);\n\nban($me, h1);\n'''",
         ),
-        ('"""\nspread(\t$me);"""', "'''\nspread($me);\n'''"),
+        ('"""\nspread(\t$me);"""', '"""\nspread($me);\n"""'),
         ("''", "''"),
     ],
 )
@@ -150,11 +149,10 @@ def test_the_script_in_a_ve_file(value: str, after: str) -> None:
     assert rules[0] == rules[1]
 
 
-def test_a_script_that_is_no_plain_field_is_left_alone() -> None:
+def test_a_script_in_an_inline_table() -> None:
     text = VE.replace("[constraints]\nplasma = {}", 'constraints = { plasma = "spread( $me);" }')
     top = "constraints" + text.partition("constraints")[2].partition("\n")[0] + "\n"
-    with pytest.raises(InputError, match="only a script in quotes of its own field"):
-        format_ve(top + text.replace(top, ""))
+    assert "{ plasma = '''\nspread($me);\n''' }" in format_ve(top + text.replace(top, ""))
 
 
 def luc(*words: str) -> int:

@@ -10,6 +10,7 @@ from lucos.environments.vefile.each_site import Template
 from lucos.environments.vefile.options import ReadOptions
 from lucos.environments.vefile.reader import check_without_hosts, pack
 from lucos.model.vefile import VeFile
+from lucos.sites.rollouts.decision import Copy
 from lucos.sites.rollouts.waves import divide, listeners, turn_of
 
 SHOPS = [f"s{number:02}" for number in range(30)]
@@ -88,3 +89,10 @@ def test_a_waiting_shop_asks_only_its_neighbour_and_no_shop_hears_from_many():
     assert turn_of(divide("1", SHOPS, TAGS), SHOPS[:20], (), {}).ask == ("s19",)
     told = [other for site in SHOPS for other in listeners(SHOPS, site)]
     assert {told.count(site) for site in SHOPS} <= {1, 2, 3}
+
+
+def test_a_copy_that_another_release_has_laid_out_has_the_same_settings():
+    copy = Copy("lyon", '# mark\n[ve]\nname = "till"\n')
+    assert copy.has_settings_of("# mark\n\n[ve]\nname = 'till'")
+    assert not copy.has_settings_of("# mark\n[ve]\nname = 'shop'")
+    assert not copy.has_settings_of("# other files\n[ve]\nname = 'till'")

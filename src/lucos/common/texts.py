@@ -52,9 +52,11 @@ _TOKEN = re.compile(
 )
 
 
-def read_text(path: Path, most_bytes: int = TEXT_BYTES_MAX, *, table: bool = False) -> str:
+def read_text(
+    path: Path, most_bytes: int = TEXT_BYTES_MAX, *, table: bool = False, keep_crlf: bool = False
+) -> str:
     """The text in a file, its lines ending in \\n; raises `InputError` with what makes it unreadable."""
-    return decoded(read_bytes(path, most_bytes), str(path), table=table)
+    return decoded(read_bytes(path, most_bytes), str(path), table=table, keep_crlf=keep_crlf)
 
 
 def read_bytes(path: Path, most_bytes: int) -> bytes:
@@ -74,7 +76,7 @@ def size_of(size_bytes: int) -> str:
     return f"{mib:g} MiB" if mib >= 1 else f"{size_bytes / 1024:g} KiB"
 
 
-def decoded(data: bytes, file: str, *, table: bool = False) -> str:
+def decoded(data: bytes, file: str, *, table: bool = False, keep_crlf: bool = False) -> str:
     """Bytes as text, its lines ending in \\n; raises `InputError` as `read_text`.
 
     A `table` may be in Windows-1252.
@@ -88,7 +90,7 @@ def decoded(data: bytes, file: str, *, table: bool = False) -> str:
         if mark or not table or _NOT_WESTERN.search(data):
             raise _undecodable(data[len(mark) :], error, encoding, file, table=table) from None
         text = data.decode("cp1252")
-    return cleaned(text)
+    return cleaned(text, keep_crlf=keep_crlf)
 
 
 def streamed_lines(data: IO[bytes], file: str) -> Iterator[str]:
@@ -150,9 +152,11 @@ def _check_text(data: bytes, file: str) -> None:
         raise InputError(why, file=file, hint="save it as UTF-8")
 
 
-def cleaned(text: str) -> str:
+def cleaned(text: str, *, keep_crlf: bool = False) -> str:
     """Without a byte-order mark, and with lines that end in \\n."""
     text = text.removeprefix("\ufeff")
+    if keep_crlf:
+        return re.sub(r"\r(?!\n)", "\n", text)
     return text.replace("\r\n", "\n").replace("\r", "\n") if "\r" in text else text
 
 

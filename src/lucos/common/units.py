@@ -55,6 +55,16 @@ def whole_size(key: str, mib: float) -> int:
     return -(-round(mib) // 1024) if key.endswith("_gib") else round(mib)
 
 
+def size_like(old: str, key: str, amount: int) -> str:
+    """An amount in the unit of `key`, spelled like the size `old`. A fraction gets a smaller unit."""
+    if whole_size(key, size_mib(old) or 0) == amount:
+        return old
+    mib, unit = amount * _SIZES_MIB[key[-3:]], old.strip().lstrip("0123456789.")
+    while mib % (factor := _SIZES_MIB[unit.strip().lower()]) and factor > 1:
+        unit = unit.translate(str.maketrans("TtGg", "GgMm"))
+    return f"{mib / factor:.15g}{unit}"
+
+
 def without_unit(key: str) -> str:
     """`memory` for `memory_gib`. A key without a unit stays as it is."""
     stem, _, suffix = key.rpartition("_")

@@ -22,5 +22,5 @@ class VeFile(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
     rules_for_all: bool = False
 
     def __post_init__(self) -> None:
-        force_setattr(self, "text", cleaned(self.text))
+        force_setattr(self, "text", cleaned(self.text, keep_crlf=True))
         force_setattr(self, "files", {name: cleaned(text) for name, text in self.files.items()})

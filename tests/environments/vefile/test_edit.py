@@ -6,8 +6,11 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
+from lucos.agent.clones.drafts import draft_of
+from lucos.api.requests import Clone
 from lucos.common.errors import LucError
 from lucos.environments.placement import with_rules
+from lucos.environments.rename.specs import renamed
 from lucos.environments.vefile.edit import edited
 from lucos.environments.vefile.options import reading_of
 from lucos.environments.vefile.reader import parse_fleet, parse_ve
@@ -17,6 +20,7 @@ from lucos.environments.workflows.remove import only
 from lucos.model import DataDisk, Restart
 from lucos.model.ve.backup import Schedule
 from lucos.model.ve.edits import DiskEdit, Edits, NicEdit, PortEdit
+from lucos.model.ve.rename import NameChange
 from lucos.model.vefile import VeFile
 
 SHOP = """\
@@ -101,6 +105,74 @@ def meaning(ve):
 def test_only_the_edited_lines_change():
     ve = edit(parse_ve(SHOP), "db", memory_mib=1024, cpu=2, allow_remove=("tcp/5432",))
     assert ve.source == SHOP.replace("512", "1024").replace('  "tcp/5432",\n]\n', "]\ncpu = 2\n")
+
+
+OFFICE = """\
+[ve]
+name = 'shop'  # ours
+image = 'mini'
+
+# Mail
+[[vm]]
+  name = 'mail'
+  # for the filter
+  memory='2G'   # at most 8
+  disk = "20 GiB"
+  [[vm.card]]
+  lan = 'office'  # inside
+  filter = true
+
+[[disk]]
+name = 'spool'  # grows
+vm = 'mail'
+size = "1 TB"  # paid
+
+# Files
+[[vm]]
+name = 'files'
+memory_mib = 1_024
+
+[backup]
+every = '6 h'  # agreed
+
+[[disk]]
+name = 'homes'
+vm = 'files'
+size_gib = 9
+# size_gib = 90
+"""
+
+
+@pytest.mark.parametrize("end", ["\n", "\r\n"])
+@pytest.mark.parametrize("seed", range(3))
+def test_edits_in_any_order_change_only_the_lines_of_their_keys(seed, end):
+    logs = '\n[[disk]]\nname = "logs"\nvm = "mail"\nsize_gib = 1\n'
+    steps = [
+        ("mail", {"memory_mib": 2560}, "'2G'", "'2560M'"),
+        ("mail", {"disk_gib": 30}, "20 GiB", "30 GiB"),
+        ("mail", {"cpu": 2}, "  [[vm.card", "  cpu = 2\n  [[vm.card"),
+        ("mail", {"nics": (NicEdit(1, lan="dmz"),)}, "office", "dmz"),
+        ("mail", {"disks": (DiskEdit("spool", 2048),)}, "1 TB", "2 TB"),
+        ("mail", {"disks": (DiskEdit("logs", 1),)}, "= 90\n", f"= 90\n{logs}"),
+        ("files", {"memory_mib": 2048}, "1_024", "2_048"),
+        ("", {"backup": Schedule(every="2 h")}, "6 h", "2 h"),
+    ]
+    text, ve = OFFICE, parse_ve(VeFile(OFFICE.replace("\n", end)).text)
+    for vm, edits, old, new in Random(seed).sample(steps, len(steps)):
+        ve, text = edit(ve, vm, **edits), text.replace(old, new)
+        assert recorded_file(ve).text == text.replace("\n", end)
+    ve = renamed(ve, NameChange("shop", "firm", "files", "nas"))
+    assert ve.source == text.replace("shop", "firm").replace("files", "nas").replace("\n", end)
+
+
+def test_an_attached_disk_and_a_clone_leave_the_other_lines_alone():
+    ve = parse_ve(OFFICE + "\n[cloud-init]\n")
+    mail, files = ve.vms
+    attached = replace(ve, vms=(replace(mail, disks=(*mail.disks, DataDisk("logs", 1))), files))
+    assert current_text(attached).startswith(OFFICE)
+    expected = ve.source.replace("[backup]\nevery = '6 h'  # agreed\n\n", "").replace("shop", "t")
+    clone = draft_of(ve, Clone("shop", "t"), (), Random(0)).clone
+    assert clone.source == expected.replace("spool", "spool-t").replace("homes", "homes-t")
 
 
 def test_one_vm_of_a_group_changes_alone():

@@ -14,12 +14,15 @@ from lucos.common.errors import InputError
 from lucos.common.plain import listed
 from lucos.environments.backups import contents
 from lucos.environments.backups.schedules import schedule_in
+from lucos.environments.vefile.identity import copy_notes, for_copy, identity_keys
 from lucos.environments.vefile.nics import CardTable, checked_link
 from lucos.environments.vefile.recorded import current_text
-from lucos.environments.vefile.text import VeText, short
+from lucos.environments.vefile.text import VeText, put, short
 from lucos.hypervisors.ssh_host_keys import with_host_seed
 from lucos.model import LanLink, Network, VeCheckpoint, VirtualEnvironment, VmSpec, lan_mac
+from lucos.model.names import host_name
 from lucos.model.ve.network import port_name
+from lucos.model.vm.data_disk import OF_DISK
 
 _ANCESTORS_MAX = 8
 
@@ -69,9 +72,27 @@ def draft_of(
     if (request.address or request.gateway) and not (alone and source.vms[0].lan_names):
         raise InputError("--address and --gateway are for one VM that is on a LAN", hint="leave them out")
     vms = tuple(_with_identity(*pair, request, random) for pair in zip(source.vms, clone.vms, strict=True))
+    vms = tuple(_with_own_user_data(vm, text, host_name(name) if alone else "") for vm in vms)
+    for disk in text.data.get("disk", ()):
+        disk["name"] = volumes.get(disk["name"] + OF_DISK, disk["name"]).removesuffix(OF_DISK)
     off = {None: clone.off, True: (), False: tuple(ids.values())}[request.start]
     clone = with_host_seed(replace(clone, vms=vms, off=off, source=text.text))
     return Draft(original, replace(clone, source=current_text(clone)), volumes, (*_notes(original, clone),))
+
+
+def _with_own_user_data(vm: VmSpec, text: VeText, host: str) -> VmSpec:
+    """Changed user data goes into the text, also in place of the name of the original's file."""
+    if not vm.cloud_init or (own := for_copy(vm.cloud_init.user_data, host)) == vm.cloud_init.user_data:
+        return vm
+    put(text.data["cloud-init"], {"user_data": own or None})
+    return replace(vm, cloud_init=replace(vm.cloud_init, user_data=own))
+
+
+def _identity_keys(ve: VirtualEnvironment) -> list[str]:
+    """The keys of the user data that `for_copy` changes."""
+    user_data = next((vm.cloud_init.user_data for vm in ve.vms if vm.cloud_init), "")
+    staying = identity_keys(for_copy(user_data))
+    return [key for key in identity_keys(user_data) if key not in staying]
 
 
 def _with_identity(original: VmSpec, copy: VmSpec, request: Clone, random: Random) -> VmSpec:
@@ -109,10 +130,12 @@ def _notes(original: VirtualEnvironment, clone: VirtualEnvironment) -> Iterator[
     ports = [port_name(it.port, it.protocol, it.address) for it in original.published if ids & {*it.vms}]
     pairs = [*zip(original.vms, clone.vms, strict=True)]
     was, now = original.network or Network(), clone.network or Network()
+    keys = _identity_keys(original)
     left_out = {
         f"published ports ({listed(ports, 8)})": ports,
         "the backup schedule": schedule_in(original.source),
         "the standby copy": original.reliability.standby,
+        f"the original's identity in user_data ({', '.join(keys)})": keys,
         "tags": original.tags,
         "the boot order (after)": original.after,
         "fixed addresses in the VE's network": ids & was.fixed.keys() and not now.fixed,
@@ -125,8 +148,7 @@ def _notes(original: VirtualEnvironment, clone: VirtualEnvironment) -> Iterator[
     }
     if any(left_out.values()):
         yield f"left out: {', '.join(what for what, had in left_out.items() if had)}"
-    if same := [vm.id for vm in clone.vms if not (vm.cloud_init or vm.fresh)]:
-        yield f"{listed(same, 3)}: without cloud-init, the guest keeps its host name, ssh keys and machine id"
+    yield from copy_notes(clone.vms)
     for old, new in pairs:
         for number, (had, has) in enumerate(zip(old.links, new.links, strict=True), 1):
             nic, command = f"NIC {number} of {new.id}", f"luc set {new.id} --nic {number}"

@@ -94,8 +94,8 @@ async def _last_good(context: Context, old: Rollout) -> Revision | None:
 async def _draft(
     context: Context, request: requests.PlanRollout | requests.ApplyRollout, *, dry_run: bool
 ) -> _Draft:
-    agent, content = context.agent, _content_of(request.file)
     template = await asyncio.to_thread(Template, request.file)
+    agent, content = context.agent, _content_of(template.file)
     tags = await _tags(context)
     selected = {site: tags[site] for site in template.selector.select(tags)}
     waves.divide(request.waves or waves.AT_ONCE, (), selected)
@@ -166,6 +166,8 @@ def _warnings(template: Template, selected: Iterable[str]) -> tuple[str, ...]:
     found = []
     if unused := sorted(template.values.keys() - selected):
         found.append(f"the file has values for {listed(unused)}, which each_site does not select now")
+    if template.shares_host_keys:
+        found.append("every site gets the ssh host keys in the user data; without ssh_keys, each has its own")
     if template.has_user_data_by_site:
         found.append(
             "each selected site can read the user data of the others; put no site's own secret there"

@@ -39,6 +39,7 @@ from lucos.environments.messages import ManageAside, SwitchVe
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.ves import VES
 from lucos.environments.rename.specs import renamed
+from lucos.environments.vefile.identity import restore_notes
 from lucos.images.blobs.pending import Destination
 from lucos.model import Outcome, VirtualEnvironment, from_json
 from lucos.model.actions import BY
@@ -176,6 +177,8 @@ async def restore(
         taken = [record.disk.name for record in await documents_of(agent, DISKS)]
         ve, names = contents.copy_of(ve, name, taken)
         volumes = {names[volume]: volume for volume in volumes}
+        for shared in restore_notes(ve.vms) if into == "pool" else ():
+            await context.warn(name, shared)
     if admit:
         ve = await admit(ve, {new: row.disks[old] for new, old in volumes.items()})
     if ve.after:

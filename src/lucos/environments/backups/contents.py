@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from lucos.environments.machine_state import cold
 from lucos.environments.own_rules import own_rules
+from lucos.environments.vefile.identity import for_copy
 from lucos.model import (
     Constraint,
     LanLink,
@@ -140,15 +141,22 @@ def copy_of(
     disks = _disk_names([disk.name for vm in ve.vms for disk in vm.disks], disks_taken, disk_suffix)
 
     def copied(vm: VmSpec) -> VmSpec:
-        # cloud-init sees a new instance, and would run the user's scripts again.
-        cloud_init = vm.cloud_init and (vm.cloud_init if vm.fresh else replace(vm.cloud_init, user_data=""))
+        cloud_init = vm.cloud_init and replace(
+            vm.cloud_init,
+            # cloud-init sees a new instance, and would run the user's scripts again.
+            user_data=for_copy(vm.cloud_init.user_data) if vm.fresh else "",
+            # A renamed original has its former name as its identity.
+            identity=f"{vm.instance_id}.copy" if ids[vm.id] == vm.instance_id else "",
+            copied=True,
+            clone_of=(),
+        )
         return replace(
             vm,
             id=ids[vm.id],
             ve=name,
             uuid="",
             protected=UNSET,
-            cloud_init=cloud_init and replace(cloud_init, identity="", clone_of=()),
+            cloud_init=cloud_init,
             constraints=(),
             cards=tuple(LanLink("") for _ in vm.cards),
             disks=tuple(replace(disk, name=disks[disk.name], serial=disk.seen_as) for disk in vm.disks),

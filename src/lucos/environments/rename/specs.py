@@ -93,9 +93,9 @@ def _renamed_text(source: str, names: NameChange) -> str:
         text = VeText(source)
         text.parsed()
         text.data["ve"]["name"] = names.new_ve
-        if script := text.data.get("constraints", {}).get("plasma"):  # short names mean the same VMs
-            own = rf"(?<![\w.@$-]){re.escape(names.old_ve)}\.(?=\w)"
-            text.data["constraints"]["plasma"] = re.sub(own, "", script, flags=re.IGNORECASE)
+        # Short names mean the same VMs.
+        vms = r"\w" if names.of_ve else f"{re.escape(names.old_vm)}|{re.escape(names.new_vm)}"
+        text.replace_in_rules(rf"(?i:{re.escape(names.old_ve)})\.(?={vms})", "")
         swap = (names.new_vm, "luc-swapped"), (names.old_vm, names.new_vm), ("luc-swapped", names.old_vm)
         for old, new in swap if names.old_vm else ():
             if any(old in names_in(group) for group in text.data["vm"]):

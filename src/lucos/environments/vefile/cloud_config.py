@@ -67,7 +67,7 @@ def config_warnings(configs: Sequence[Config], cloud_init: CloudInit) -> Iterato
     if not own_merging:
         yield from _of_accounts(merged, cloud_init)
     vendor = merged.get("vendor_data")
-    if isinstance(vendor, dict) and not _is_true(vendor.get("enabled", True)):
+    if isinstance(vendor, dict) and not is_true(vendor.get("enabled", True)):
         yield "without vendor_data, guests lack cloud-init.user, their host key and the names of other VMs"
 
 
@@ -101,10 +101,10 @@ def _of_accounts(config: Mapping[Any, Any], cloud_init: CloudInit) -> Iterator[s
         "cloud-init.ssh_keys": cloud_init.ssh_keys,
         "ssh_authorized_keys": config.get("ssh_authorized_keys"),
     }
-    if cloud_init.ssh_keys and not _is_true(config.get("allow_public_ssh_keys", True)):
+    if cloud_init.ssh_keys and not is_true(config.get("allow_public_ssh_keys", True)):
         yield "with allow_public_ssh_keys off, cloud-init.ssh_keys open no account"
     given = [key for key, value in keys.items() if value]
-    opens_root = not _is_true(config.get("disable_root", cloud_init.user != "root"))
+    opens_root = not is_true(config.get("disable_root", cloud_init.user != "root"))
     if given and name == "root" and not opens_root:
         yield f"{' and '.join(given)} open no account: root needs disable_root: false"
     if user or _has_default(config.get("users", "default")):
@@ -118,7 +118,7 @@ def _of_accounts(config: Mapping[Any, Any], cloud_init: CloudInit) -> Iterator[s
 
 def _has_default(users: object) -> bool:
     if isinstance(users, dict):
-        return isinstance(users.get("default"), dict) or _is_true(users.get("default"))
+        return isinstance(users.get("default"), dict) or is_true(users.get("default"))
     for user in users if isinstance(users, list) else [users]:
         if isinstance(user, dict) and user.get("name", "default") == "default":
             return True
@@ -128,5 +128,5 @@ def _has_default(users: object) -> bool:
     return False
 
 
-def _is_true(value: object) -> bool:
+def is_true(value: object) -> bool:
     return isinstance(value, str | int) and str(value).strip().lower() in _TRUE

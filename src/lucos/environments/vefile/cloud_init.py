@@ -92,12 +92,13 @@ def read_cloud_init(
         raise wrong("user_data", why, "let the guest download the rest")
     reading.warnings += [f"cloud-init.ssh_keys: {warning}" for warning in _key_warnings(keys)]
     if data:
-        from lucos.environments.vefile.user_data import check_user_data  # here, as few files need YAML
+        # Here, as few files need YAML.
+        from lucos.environments.vefile.identity import sharing_warnings
+        from lucos.environments.vefile.user_data import check_user_data
 
         try:
-            reading.warnings += [
-                f"cloud-init.user_data: {each}" for each in check_user_data(cloud_init, name)
-            ]
+            warnings = (*check_user_data(cloud_init, name), *sharing_warnings(data, vms))
+            reading.warnings += [f"cloud-init.user_data: {each}" for each in warnings]
         except InputError as error:
             raise wrong("user_data", error.message, error.hint) from None
     return cloud_init

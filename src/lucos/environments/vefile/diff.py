@@ -9,6 +9,7 @@ from msgspec.structs import asdict, replace
 
 from lucos.common.errors import Refused, UnknownObject
 from lucos.common.plain import counted
+from lucos.common.texts import cleaned
 from lucos.environments.backups.schedules import schedule_in
 from lucos.environments.machine_state import cold
 from lucos.environments.messages import Surveyed
@@ -122,7 +123,7 @@ def difference(
             pending += [each for each in pending_changes(live[vm], spec) if each.field not in edits]
         else:
             changes += [change for _, change in edits.values()]
-    if not (changes or ve.is_part) and ve.source not in ("", record.source):
+    if not (changes or ve.is_part) and cleaned(ve.source) not in ("", cleaned(record.source)):
         texts = digest_of(record.source), digest_of(ve.source)
         changes.append(Change(ve.name, "file", *texts, note="no setting changes"))
     return Difference(

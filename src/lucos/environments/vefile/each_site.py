@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.common.errors import InputError
+from lucos.common.texts import cleaned
 from lucos.common.toml_editor import Data, TomlEditor
 from lucos.common.tomlfile import Document
 from lucos.common.typos import did_you_mean
@@ -61,6 +62,7 @@ class Template:
     """[site] has the default values, and [site.NAME] those of one site. Raises `InputError`."""
 
     def __init__(self, file: VeFile) -> None:
+        file = replace(file, text=cleaned(file.text))  # as sites with 0.4.0 read it
         document = Document(file.text, file.name)
         head = _head_of(document)
         if head.ve.sites:
@@ -119,6 +121,13 @@ class Template:
         keys = _PLACEHOLDER.findall(self.file.files.get(data, data))
         is_own_file = names_file(data) and _PLACEHOLDER.search(data)
         return bool(is_own_file) or any(key in values for values in self.values.values() for key in keys)
+
+    @property
+    def shares_host_keys(self) -> bool:
+        from lucos.environments.vefile.identity import identity_keys  # here, as few files need YAML
+
+        data = self.file.files.get(self._cloud_init.user_data, self._cloud_init.user_data)
+        return "ssh_keys" in identity_keys(_PLACEHOLDER.sub("value", data))
 
     def _files_of(self, site: str) -> list[str]:
         keys = [self._filled(key, site) for key in self._cloud_init.ssh_keys]

@@ -16,7 +16,7 @@ from lucos.common.units import size_mib, without_unit
 from lucos.environments.backups.schedules import schedule_in
 from lucos.environments.machine_state import cold
 from lucos.environments.vefile.recorded import NIC_KEYS, current_text, plain, rules_of, staying
-from lucos.environments.vefile.text import VeText, names_in, put, short
+from lucos.environments.vefile.text import VeText, names_in, put, put_changes, short
 from lucos.model import VirtualEnvironment, VmSpec
 from lucos.model.ve.edits import DiskEdit, Edits, NicEdit, PortEdit, VeSettings, VmSettings
 from lucos.model.ve.network import port_name
@@ -69,8 +69,8 @@ def edited(record: VirtualEnvironment, vms: Sequence[VmSpec], edits: Edits) -> D
         _edit_port(text, before, vms, port)
     if edits.restart is not UNSET:
         text.data.setdefault("reliability", {})["restart"] = edits.restart.value
-    if edits.backup is not UNSET and edits.backup != schedule_in(record.source):
-        put(text.data, {"backup": plain(edits.backup)})
+    if edits.backup is not UNSET:
+        put_changes(text.data, {"backup": plain(schedule_in(record.source))}, {"backup": plain(edits.backup)})
     after = replace(text.parsed(), source=text.text)
     old, new = ({vm.id: vm for vm in each.vms} for each in (before, after))
     specs = (_merged_vm(vm, old[vm.id], new[vm.id], edits.nics) for vm in staying(record))
@@ -193,7 +193,7 @@ def _edit_port(text: VeText, ve: VirtualEnvironment, vms: Sequence[VmSpec], edit
             own = (port_name(it.port, it.protocol, it.address) for it in ve.published if ids & {*it.vms})
             hint = f"its ports are: {', '.join(own) or 'none'}"
             raise UnknownObject(f"{_subject(vms)} does not publish port {port_name(*key)}", hint=hint)
-        table["to"] = f"{text.target(others)}:{entry.at}"
+        text.direct(table, others, entry.at)
         text.drop("publish", [] if others else [table])
         if "publish" not in text.data:
             text.data.setdefault("network", {})  # the ports implied a network, which stays

@@ -5,7 +5,6 @@ docs/reference/ve-files.md describes the fields.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Sequence
 from enum import StrEnum
 from itertools import islice
@@ -16,7 +15,8 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.common.errors import InputError
-from lucos.common.texts import parse_toml, read_text
+from lucos.common.texts import read_text
+from lucos.common.toml_editor import TomlEditor
 from lucos.common.tomlfile import Document, Places
 from lucos.environments.vefile.cloud_init import CloudInitTable, path_of, read_cloud_init
 from lucos.environments.vefile.each_site import Template, is_template
@@ -197,11 +197,6 @@ class _File(msgspec.Struct, forbid_unknown_fields=True):
     cloud_init: CloudInitTable | None = msgspec.field(default=None, name="cloud-init")
 
 
-_PLASMA = re.compile(
-    r"""^\s*plasma\s*=\s*('{3}.*?'{3}|"{3}.*?"{3}|'[^'\n]*'|"(?:[^"\\\n]|\\.)*")""", re.DOTALL | re.MULTILINE
-)
-
-
 def load_ve(path: Path, reading: ReadOptions | None = None) -> VirtualEnvironment:
     """The VE described by a file; raises `InputError` (or `PlasmaErrors`) at the line at fault."""
     return parse_ve(read_text(path), file=str(path), reading=reading)
@@ -209,7 +204,7 @@ def load_ve(path: Path, reading: ReadOptions | None = None) -> VirtualEnvironmen
 
 def pack(path: Path, reading: ReadOptions) -> tuple[str, VeFile]:
     """Bundle a VE file with the files that it references, for an agent to check. Also returns the VE name."""
-    text, file = read_text(path), str(path)
+    text, file = read_text(path, keep_crlf=True), str(path)
     if is_template(text, file):
         template = Template(VeFile(text, file))
         paths = {name: path_of(name, path.parent) for name in template.named_files()}
@@ -639,18 +634,12 @@ def format_ve(text: str, *, file: str = "") -> str:
     content, places = _decode(text, file)
     script = content.constraints.plasma
     line, column = places.text_start("constraints", "plasma")
-    lines = text.split("\n")
     formatted = format_script(Source(script, file, line, column))
     if formatted.rstrip("\n") == script.rstrip("\n"):
         return text
-    # Search from the line above the script: the field and its opening quotes may be there.
-    found = _PLASMA.search(text, sum(len(above) + 1 for above in lines[: max(0, line - 2)]))
-    laid = f"{text[: found.start(1)]}'''\n{formatted}'''{text[found.end(1) :]}" if found else ""
-    data = parse_toml(text)
-    data["constraints"]["plasma"] = formatted
-    if not laid or "'''" in formatted or parse_toml(laid) != data:
-        raise places.error("only a script in quotes of its own field can be formatted", "constraints")
-    return laid
+    editor = TomlEditor(text)
+    editor.data["constraints"]["plasma"] = formatted
+    return editor.text
 
 
 def _decode(text: str, file: str, reading: ReadOptions | None = None) -> tuple[_File, Places]:

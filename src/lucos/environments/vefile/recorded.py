@@ -22,8 +22,8 @@ from lucos.environments.own_rules import own_rules
 from lucos.environments.vefile.cloud_init import CloudInitTable
 from lucos.environments.vefile.nics import CardTable
 from lucos.environments.vefile.reader import check_shape, rules_in
-from lucos.environments.vefile.text import VeText, names_in, put, short
-from lucos.model import Constraint, LanLink, Network, Restart, VirtualEnvironment, VmSpec, lan_mac
+from lucos.environments.vefile.text import VeText, differences, names_in, put, put_changes, short
+from lucos.model import Constraint, LanLink, Network, Publish, Restart, VirtualEnvironment, VmSpec, lan_mac
 from lucos.model.rules.script import uses_names
 from lucos.model.signature import Role
 from lucos.model.vefile import VeFile
@@ -82,10 +82,6 @@ def plain(value: object) -> Any:
     return None if value is msgspec.UNSET else msgspec.json.decode(msgspec.json.encode(value))
 
 
-def _differences(stated: Data, wanted: Data) -> Data:
-    return {key: wanted.get(key) for key in wanted | stated if stated.get(key) != wanted.get(key)}
-
-
 def _extend_counts(text: VeText, ve: VirtualEnvironment) -> None:
     """`luc deploy --count` starts more VMs than the text has."""
     missing = {short(vm.id) for vm in ve.vms}.difference(*map(names_in, text.data["vm"]))
@@ -101,11 +97,12 @@ def _update_ve(text: VeText, stated: VirtualEnvironment, ve: VirtualEnvironment)
     head = text.data["ve"]
     for key in ("tags", "after", "sites"):
         if {*(getattr(stated, key) or ())} != {*(wanted := getattr(ve, key) or ())}:
-            put(head, {key: [*wanted] or None})
+            kept = [each for each in head.get(key, ()) if each in wanted]
+            put(head, {key: [*dict.fromkeys((*kept, *wanted))] or None})
     for group in text.data["vm"]:
         if group.get("site", "").lower() not in (ve.sites or ()):
             group.pop("site", None)
-    if changed := _differences(plain(stated.reliability), plain(ve.reliability)):
+    if changed := differences(plain(stated.reliability), plain(ve.reliability)):
         put(text.data.setdefault("reliability", {}), changed)
         if "standby" in changed and "durability" in head:
             head["durability"] = head["durability"].partition(TO_SITE)[0]
@@ -127,7 +124,7 @@ def _update_network(text: VeText, stated: VirtualEnvironment, ve: VirtualEnviron
             "allow": plain(of.allow.get("")),
         }
 
-    if (changed := _differences(keys(had), keys(network))) or not stated.network:
+    if (changed := differences(keys(had), keys(network))) or not stated.network:
         put(text.data.setdefault("network", {}), changed)
 
 
@@ -164,7 +161,7 @@ def _vm_keys(ve: VirtualEnvironment, vm: VmSpec, stated: VmSpec, *, fixed: bool)
 
 
 def _update_vms(text: VeText, stated: VirtualEnvironment, ve: VirtualEnvironment) -> None:
-    written, changes = {vm.id: vm for vm in stated.vms}, {}
+    written, before, changes = {vm.id: vm for vm in stated.vms}, {}, {}
     fixed = "subnet" in text.data.get("network", ())
     for vm in ve.vms:
         if (was := written.pop(vm.id, None)) is None:
@@ -172,11 +169,13 @@ def _update_vms(text: VeText, stated: VirtualEnvironment, ve: VirtualEnvironment
         had = (
             _vm_keys(stated, was, was, fixed=fixed) if was else {"disk": text.data["ve"].get("disk", "kept")}
         )
-        if changed := _differences(had, _vm_keys(ve, vm, was or _BLANK, fixed=fixed)):
+        if changed := differences(had, _vm_keys(ve, vm, was or _BLANK, fixed=fixed)):
             changes[short(vm.id)] = changed
+            before[short(vm.id)] = {key: had.get(key) for key in changed}
     text.drop("vm", text.tables_of(map(short, written)))
     for table in text.divide(changes):
-        put(table, changes[names_in(table)[0]])
+        name = names_in(table)[0]
+        put_changes(table, before[name], changes[name])
 
 
 def _update_disks(text: VeText, stated: VirtualEnvironment, ve: VirtualEnvironment) -> None:
@@ -195,24 +194,31 @@ def _update_disks(text: VeText, stated: VirtualEnvironment, ve: VirtualEnvironme
     )
     tables = {table["name"]: table for table in text.data.get("disk", ())}
     for name, keys in wanted.items():
-        put(tables.setdefault(name, {"name": name}), _differences(had.get(name, {}), keys))
+        put_changes(tables.setdefault(name, {"name": name}), had.get(name, {}), keys)
     # A VM's disks have the order of their tables.
-    is_ordered = [name for name in had | wanted if name in wanted] == [*wanted]
-    put(text.data, {"disk": [tables[n] for n in (tables if is_ordered else wanted) if n in wanted] or None})
+    disks = {short(vm.id): iter(vm.disks) for vm in ve.vms}
+    ordered = [tables[next(disks[tables[name]["vm"]]).name] for name in tables if name in wanted]
+    if ordered or tables:
+        put(text.data, {"disk": ordered or None})
+
+
+def _port_keys(entry: Publish) -> Data:
+    check = None if entry.check == entry.protocol else entry.check
+    return {**plain(entry), "vms": None, "at": None, "check": check}
 
 
 def _update_ports(text: VeText, stated: VirtualEnvironment, ve: VirtualEnvironment) -> None:
     ids, kept = {vm.id for vm in ve.vms}, []
+    written = {(it.port, it.protocol, it.address): _port_keys(it) for it in stated.published}
     for entry in ve.published:
         if not (vms := [short(vm) for vm in entry.vms if vm in ids]):
             continue
         if not (table := text.port(entry.port, entry.protocol, entry.address)):
             text.data.setdefault("publish", []).append(table)
         if entry not in stated.published or len(vms) < len(entry.vms):
-            check = None if entry.check == entry.protocol else entry.check
-            table.clear()
-            to = f"{text.target(vms)}:{entry.at}"
-            put(table, plain(entry) | {"vms": None, "at": None, "to": to, "check": check})
+            had = written.get((entry.port, entry.protocol, entry.address), {})
+            put_changes(table, had, _port_keys(entry))
+            text.direct(table, vms, entry.at)
         kept.append(table)
     text.drop("publish", [table for table in text.data.get("publish", ()) if table not in kept])
     if ve.network and not kept:

@@ -10,7 +10,7 @@ from itertools import groupby
 from typing import Any
 
 from lucos.common.toml_editor import Data, TomlEditor
-from lucos.common.units import SIZE_SUFFIXES, size_mib, without_unit
+from lucos.common.units import SIZE_SUFFIXES, size_like, size_mib, without_unit
 from lucos.environments.vefile.options import ReadOptions
 from lucos.environments.vefile.reader import parse_ve
 from lucos.model import VirtualEnvironment
@@ -27,14 +27,35 @@ def names_in(group: Data) -> list[str]:
 
 
 def put(table: Data, keys: Mapping[str, Any]) -> None:
-    """Set the keys. None removes a key."""
+    """Set the keys. None removes a key. A size keeps its spelling."""
     for key, value in keys.items():
-        if key.endswith(SIZE_SUFFIXES) and size_mib(table.get(without_unit(key))) is not None:
-            del table[without_unit(key)]
+        spellings = (key, without_unit(key)) if key.endswith(SIZE_SUFFIXES) else ()
+        with_unit = next((it for it in spellings if size_mib(table.get(it)) is not None), None)
         if value is None:
-            table.pop(key, None)
+            table.pop(with_unit or key, None)
+        elif with_unit:
+            table[with_unit] = size_like(table[with_unit], key, value)
         elif table.get(key) != value:
             table[key] = value
+
+
+def put_changes(table: Data, stated: Data, wanted: Data) -> None:
+    """Set only what differs from the table's meaning, `stated`. So defaults that it spells out stay."""
+    for key, value in differences(stated, wanted).items():
+        had, inner = stated.get(key), table.get(key)
+        if isinstance(inner, dict) and had is not None and value is not None:
+            put_changes(inner, had, value)
+        elif key == "card" and inner and had and value:
+            # From the end, as the NIC in [[vm]] becomes the first card when it is disconnected.
+            for card in zip(inner[::-1], had[::-1], value[::-1], strict=False):
+                put_changes(*card)
+            table[key] = deepcopy(value[: -len(inner)]) + inner[-len(value) :]
+        else:
+            put(table, {key: value})
+
+
+def differences(stated: Data, wanted: Data) -> Data:
+    return {key: wanted.get(key) for key in wanted | stated if stated.get(key) != wanted.get(key)}
 
 
 class VeText(TomlEditor):
@@ -68,8 +89,8 @@ class VeText(TomlEditor):
         return self.divide(dict.fromkeys(vms, True))
 
     def drop(self, array: str, tables: Iterable[Data]) -> None:
-        gone = {*map(id, tables)}
-        put(self.data, {array: [each for each in self.data.get(array, ()) if id(each) not in gone] or None})
+        if gone := {*map(id, tables)}:
+            put(self.data, {array: [each for each in self.data[array] if id(each) not in gone] or None})
 
     def target(self, vms: Sequence[str]) -> str:
         """How [[publish]] names these VMs."""
@@ -77,6 +98,11 @@ class VeText(TomlEditor):
         for group in self.data["vm"]:
             members.setdefault(group["name"], set()).update(names_in(group))
         return next((name for name, names in members.items() if names == {*vms}), ",".join(vms))
+
+    def direct(self, port: Data, vms: Sequence[str], at: int) -> None:
+        """Make a [[publish]] table lead to the port `at` of these VMs."""
+        is_implied = at == port["port"] and ":" not in port.get("to", ":")
+        port["to"] = self.target(vms) + ("" if is_implied else f":{at}")
 
     def rename_vm(self, old: str, new: str) -> None:
         ports = self.parsed().published
@@ -87,11 +113,14 @@ class VeText(TomlEditor):
         for entry in ports:
             if old in (vms := [*map(short, entry.vms)]):
                 port = self.port(entry.port, entry.protocol, entry.address)
-                _, colon, at = port["to"].partition(":")
-                port["to"] = self.target([new if vm == old else vm for vm in vms]) + colon + at
+                self.direct(port, [new if vm == old else vm for vm in vms], entry.at)
+        self.replace_in_rules(rf"{re.escape(old)}(?![\w.(\[-])", new)
+
+    def replace_in_rules(self, pattern: str, new: str) -> None:
+        """Replace the pattern at the start of names, outside of comments."""
         if script := self.data.get("constraints", {}).get("plasma"):
-            word = rf"(?<![\w.@$-]){re.escape(old)}(?![\w.(\[-])"
-            self.data["constraints"]["plasma"] = re.sub(word, new, script)
+            names = rf"(//.*|/\*(?s:.*?)\*/)|(?<![\w.@$-]){pattern}"
+            self.data["constraints"]["plasma"] = re.sub(names, lambda found: found[1] or new, script)
 
     def port(self, port: int, protocol: str, address: str) -> Data:
         """The [[publish]] table of this port; empty if there is none."""

@@ -41,6 +41,8 @@ _KINDS = {
 _NEAR = re.compile(r"^[ \t]*#+[ \t]*cloud[-_ ]?config[ \t]*$", re.IGNORECASE | re.MULTILINE)
 _FIRST_LINE = "cloud-init knows what it is by its first line: #cloud-config, or #! of a script"
 _MERGED_MAX = 100_000
+TEMPLATED = "jinja_value"
+"""Stands for an expression that only the guest can evaluate."""
 
 
 class _Part(NamedTuple):
@@ -79,6 +81,20 @@ def check_user_data(cloud_init: CloudInit, name: str) -> list[str]:
             why = f"has no use for the type {part.kind}" if part.kind else "cannot tell what it is"
             warnings.append(f"{part.where}cloud-init {why}; it must begin with #cloud-config or #!")
     return warnings + list(config_warnings(configs, cloud_init))
+
+
+def merged_config(user_data: str) -> tuple[dict[Any, Any], bool]:
+    """The #cloud-config of all parts, and whether nothing else can configure the guest at each boot."""
+    config: dict[Any, Any] = {}
+    try:
+        parts = [*_unpacked(_parts(user_data, ""), [])] if user_data else []
+        for part in parts:
+            if part.kind == _CONFIG and (loaded := _load(part, dict, [], alone=False)):
+                config |= loaded[0]
+    except InputError:
+        return {}, False
+    is_hidden = re.search(r"(?im)\{%|^content-type:.*zip", user_data)
+    return config, not is_hidden and all(part.kind in (_CONFIG, _SCRIPT) for part in parts)
 
 
 def _kind_of(text: str) -> str:
@@ -126,7 +142,7 @@ def _unpacked(parts: list[_Part], warnings: list[str]) -> Iterator[_Part]:
             if each.kind != _JINJA:
                 yield each
                 continue
-            body = re.sub(r"\{\{[^{}\n]*\}\}", "value", each.text.partition("\n")[2])
+            body = re.sub(r"\{\{[^{}\n]*\}\}", TEMPLATED, each.text.partition("\n")[2])
             kind = _kind_of(body)
             if not re.search(r"\{[%#{]", body) or kind not in ("", _CONFIG):
                 yield _Part(kind, body, f"{each.where}below its first line, ")

@@ -49,6 +49,7 @@ class Renamed(msgspec.Struct, frozen=True):
     `vms`: the new id of each renamed VM.
     `restarts`: the old ids of the VMs that shut down and start again.
     `references`: the other VEs whose `after` or firewall rules get the new name.
+    `notes`: what keeps the old name.
     """
 
     old: str
@@ -57,6 +58,7 @@ class Renamed(msgspec.Struct, frozen=True):
     restarts: tuple[str, ...] = ()
     references: tuple[str, ...] = ()
     outcomes: tuple[Outcome, ...] = ()
+    notes: tuple[str, ...] = ()
 
 
 class LikelyRename(msgspec.Struct, frozen=True):

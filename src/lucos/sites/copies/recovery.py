@@ -36,6 +36,7 @@ from lucos.environments.backups.restore import CheckNewVe, CreateVe
 from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.standbys import STANDBYS, Arrived, Standby
 from lucos.environments.records.ves import VES
+from lucos.environments.vefile.identity import restore_notes
 from lucos.model import VirtualEnvironment
 from lucos.sites.copies import holder, messages
 from lucos.sites.copies.records import PROTECTED, RECOVERIES, Protected, Recovery
@@ -172,6 +173,8 @@ async def prepare(
         taken = [record.disk.name for record in await DISKS.values(context.agent)]
         ve, renamed = contents.copy_of(ve, request.name, taken)
         sources = {renamed[volume]: version for volume, version in sources.items()}
+        for shared in restore_notes(ve.vms):
+            await context.warn(ve.name, shared)
     if request.standby:
         ve = messages.with_standby(ve, standby.setting, request.standby)
     await check_name(context, ve.name)

@@ -158,7 +158,7 @@ class RolloutController(Controller):
             case _ if copy.trial and copy.trial.is_waiting:
                 await trials.withdraw(agent, rollout.name)
         for revision in () if copy.trial and copy.trial.is_active else rollout.revisions:
-            if isinstance(file := self._files.get(revision.id), VeFile) and copy.source == file.text:
+            if isinstance(file := self._files.get(revision.id), VeFile) and copy.has_settings_of(file.text):
                 await self._keep_standby(rollout, revision)
                 break
         return report

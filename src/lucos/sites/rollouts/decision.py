@@ -6,6 +6,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from lucos.api.rollouts import SiteState
+from lucos.common.texts import parse_toml
 from lucos.sites.rollouts.records import Report, Revision, Rollout
 from lucos.sites.rollouts.waves import Turn
 from lucos.sites.trials.records import Phase, Trial
@@ -41,6 +42,17 @@ class Copy(NamedTuple):
 
     def has(self, text: str) -> bool:
         return self.source == text and not self.is_broken
+
+    def has_settings_of(self, text: str) -> bool:
+        """Releases lay a site's file out differently. Its first line has a digest of the named files."""
+        if self.source == text:
+            return True
+        if not self.source or self.source.partition("\n")[0] != text.partition("\n")[0]:
+            return False
+        try:
+            return parse_toml(self.source) == parse_toml(text)
+        except ValueError:  # a program has sent a record with a text of its own
+            return False
 
 
 class Supply(NamedTuple):
@@ -133,5 +145,6 @@ def _by_copy(rollout: Rollout, copy: Copy, supply: Supply) -> Decision | None:
     if supply.text and copy.has(supply.text):
         return Decision(SiteState.DONE)
     if had_it:
-        return Decision(SiteState.DONE, "changed in the site; luc apply resets it" if supply.text else "")
+        is_changed = supply.text and not copy.has_settings_of(supply.text)
+        return Decision(SiteState.DONE, "changed in the site; luc apply resets it" if is_changed else "")
     return None

@@ -14,6 +14,7 @@ from lucos.api.answers import VeRow
 from lucos.api.requests import Apply, ApplyPart, PlanPart
 from lucos.common.clock import now_s
 from lucos.common.errors import AlreadyExists, OperationFailed, Refused, Stale
+from lucos.common.texts import cleaned
 from lucos.control.calls import call
 from lucos.control.context import Context
 from lucos.environments.context import ACTION_TIMEOUT_S
@@ -325,6 +326,6 @@ def _settings(span: Span | None, ve: VirtualEnvironment, parts: Parts) -> Iterat
         yield Change(ve.name, "sites", ", ".join(span.members if span else ()), ", ".join(parts))
     elif any(part.pending or revision_of(part) != span.revision for part in parts.values()):
         yield Change(ve.name, "last change", "interrupted", "finished")
-    elif span.ve.source != ve.source:
+    elif cleaned(span.ve.source) != cleaned(ve.source):
         texts = digest_of(span.ve.source), digest_of(ve.source)
         yield Change(ve.name, "file", *texts, note="all its sites record the new file")

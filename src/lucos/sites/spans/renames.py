@@ -108,4 +108,5 @@ def _merged(names: NameChange, results: dict[str, Renamed]) -> Renamed:
         tuple(vm for each in results.values() for vm in each.restarts),
         tuple(sorted({ve for each in results.values() for ve in each.references})),
         tuple(outcomes_of(names.new_ve, {site: each.outcomes for site, each in results.items()}, {})),
+        tuple(note for each in results.values() for note in each.notes),
     )

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import shlex
+from pathlib import Path
 
 import pytest
 
@@ -54,6 +55,16 @@ def test_a_running_vm_gets_and_loses_its_downtime_limit(sh):
     assert sh("info db --format json")["spec"]["downtime_max_ms"] == 3000
     sh("launch mini till --downtime-max-ms 100")
     assert "downtime_max_ms = 100" in sh("info till --file")
+
+
+def test_a_file_from_windows_comes_back_with_only_its_edits(sh):
+    rules = "[constraints]\nplasma = '''\nroot( db);\n'''  # Auf\u200clage\n\n"
+    text = f'{SHOP}memory = "96M"  # measured\n{rules}'.replace("\n", "\r\n")
+    Path("shop.luc").write_bytes(text.encode())
+    sh("fmt shop.luc")
+    sh("apply shop.luc --yes")
+    sh("set db --memory 128m --yes")
+    assert sh("info shop --file") == text.replace("96M", "128M").replace("( db", "(db")
 
 
 def test_a_vm_grows_after_a_question_and_a_reboot(sh):

@@ -24,6 +24,7 @@ from lucos.environments.messages import RenameVe, Surveyed
 from lucos.environments.name_lookup import resolve_ve
 from lucos.environments.rename.checks import name_change, new_ids
 from lucos.environments.rename.specs import with_references
+from lucos.environments.vefile.identity import rename_notes
 from lucos.model.ve.rename import NameChange, Renamed
 from lucos.model.ve.span import SpanChange
 from lucos.sites.copies.approval import approve_standby
@@ -68,6 +69,8 @@ async def _rename(
     ids, about = new_ids(ve, names), {each + vms for each in (ve.name, names.new_ve) for vms in ("", ".*")}
     references = (it.name for it in survey.ves if it is not ve and with_references(it, names) != it)
     result = Renamed(names.old, names.new, ids, tuple(vm for vm in ids if vm not in ve.off), (*references,))
+    for vm in (vm for vm in ve.vms if vm.id == f"{ve.name}.{names.old_vm}"):
+        result = replace(result, notes=(*rename_notes(vm),))
     await check_may_start(agent, Work.RENAME)
     await check_name(context, names.new_ve)
     order = partial(RenameVe, names=names, restart=request.restart or request.dry_run, time_s=unix_s())

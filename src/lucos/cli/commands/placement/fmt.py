@@ -11,6 +11,7 @@ import typer
 from lucos.cli.signatures import command
 from lucos.common.errors import InputError, LucError
 from lucos.common.plain import one_line, plain
+from lucos.common.texts import read_text
 
 app = typer.Typer()
 
@@ -39,7 +40,7 @@ def fmt(
         elif check:
             print(f"would format {one_line(str(path))}")
         else:
-            path.write_text(after, encoding="utf-8")
+            path.write_text(after, encoding="utf-8", newline="")
             print(f"formatted {one_line(str(path))}")
     if faults:
         raise InputError("\n".join(error.message for error in faults))
@@ -51,9 +52,10 @@ def _laid_out(path: Path) -> tuple[str, str]:
     """The text of a file before and after formatting."""
     from lucos.plasma import format_script, read_source
 
-    source = read_source(path)
     if path.suffix.lower() != ".luc":
+        source = read_source(path)
         return source.text, format_script(source)
     from lucos.environments.vefile.reader import format_ve
 
-    return source.text, format_ve(source.text, file=str(path))
+    text = read_text(path, keep_crlf=True)
+    return text, format_ve(text, file=str(path))

@@ -45,6 +45,8 @@ def rename(
 
 def _rename(cli: PlainCli, target: str, name: str, *, yes: bool, watch: bool = False) -> Renamed:
     plan = cli.act(requests.Rename(target, name, dry_run=True), "checking")
+    for note in plan.notes:
+        say(one_line(note))
     if plan.restarts:
         confirm(one_line(f"shut down {listed(plan.restarts, 3)}, rename, and start again?"), yes)
     done = cli.act(requests.Rename(target, name, bool(plan.restarts)), f"renaming {plan.old}", watch)

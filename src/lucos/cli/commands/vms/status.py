@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 import time
 from contextlib import suppress
@@ -123,7 +124,7 @@ def info(
             raise InputError(
                 f"{found.name} has no VE file", hint="--file needs a VE that was started from a file"
             )
-        print(plain(found.file.rstrip("\n")))
+        print(_printable_file(found.file), end="")
         return
     only_vm = f"{found.name}.{found.name}"  # as luc launch names it
     if cli.for_people and found.kind == "ve" and [vm.id for vm in found.vms] == [only_vm]:
@@ -283,3 +284,10 @@ def top(
         print("\n".join(draw()))
     else:
         live_view.watch(draw, first=lambda: live_view.with_preview(draw, list), interval_s=interval)
+
+
+def _printable_file(text: str) -> str:
+    """Redirected output replaces the user's file, so it loses only control codes."""
+    if sys.stdout.isatty():
+        return plain(text.replace("\r\n", "\n").rstrip("\n")) + "\n"
+    return re.sub(r"(?![\t\n]|\r\n)[\x00-\x1f\x7f-\x9f]", "\ufffd", text)

@@ -13,7 +13,9 @@ import { html, useLayoutEffect, useMemo, useRef } from "../../kit.js";
 export function CodeArea({ label, text, onText, fault, describedBy }) {
   const area = useRef(/** @type {HTMLTextAreaElement | null} */ (null));
   const mark = useRef(/** @type {HTMLElement | null} */ (null));
-  const lines = text.split("\n");
+  const lines = text.split(/\r?\n/);
+  // A text area turns every line end into LF.
+  const lineEnd = text.includes("\r\n") ? "\r\n" : "\n";
   const numbers = useMemo(() => lines.map((_, index) => index + 1).join("\n"), [lines.length]);
 
   useLayoutEffect(() => {
@@ -36,8 +38,8 @@ export function CodeArea({ label, text, onText, fault, describedBy }) {
       spellcheck=${false}
       autocapitalize="none"
       autocomplete="off"
-      value=${text}
-      onInput=${() => onText(area.current?.value ?? "")}
+      value=${lines.join("\n")}
+      onInput=${() => onText(area.current?.value.replaceAll("\n", lineEnd) ?? "")}
     />
     ${fault && html`<div class="code-fault" ref=${mark} style=${`--line-number: ${fault.line}`} />`}
   </div>`;

@@ -26,6 +26,7 @@ export const renaming = (target, to) => ({
       value: found.restarts.length > 0,
       content: html`<${Changes} changes=${changes} />
         ${found.restarts.length > 0 && html`<${Note} tone="warn">These VMs shut down now, and start again: <${LongList} label="Restarts" items=${found.restarts} show=${shortNames} /><//>`}
+        ${found.notes.map((note) => html`<${Note} tone="warn">After the rename, ${note}.<//>`)}
         ${found.references.length > 0 && html`<p>References to it change in ${found.references.join(", ")}.</p>`}`,
     };
   },
