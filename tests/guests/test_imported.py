@@ -13,11 +13,11 @@ from support.foreign_vms import MACS, foreign_vm
 pytestmark = pytest.mark.lab
 
 
-@pytest.mark.parametrize("kind", ["ova", "vmx", "xml", "conf"])
+@pytest.mark.parametrize("kind", ["ova", "xml", "conf"])
 def test_an_imported_vm_boots(
     kind: str, lab: GuestLab, mini: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The mini guest has no drivers for SATA and e1000e."""
+    """The mini guest has no drivers for SATA and e1000e. test_vmware_guest.py has the .vmx."""
     monkeypatch.chdir(tmp_path)
     file = foreign_vm(kind, tmp_path / "old", mini if kind in ("xml", "conf") else quick_disks() / "bios")
     lab.ve = f"{lab.name}-{kind}"

@@ -39,7 +39,7 @@ def imported_text(kind: str, text: str, lan: str = "office") -> Imported:
     sources = [disk.source for disk in machine.disks if disk.source]
     if kind == "ovf":  # the disks of an OVA are read in this order
         assert [drive.href for drive in drives(ElementTree.fromstring(text)) if drive.href] == sources
-    written = convert(machine, "web", "web", {"": lan} if lan else {}).text
+    written = convert(machine, "web", "web", dict(pair.rpartition("=")[::2] for pair in lan.split())).text
     parse_ve(written)
     ve = tomllib.loads(written)
     return Imported(ve["vm"][0], ve.get("disk", []), [Path(source).stem for source in sources], written)
@@ -131,7 +131,7 @@ def test_what_a_boot_order_loses_is_named() -> None:
         "virtio0;virtio1": "had several disks",
         "hostpci0;virtio0\nhostpci0: 01:00": "from a device that it no longer has",
     }.items():
-        assert said in imported("conf", ("order=.*", f"order={order}")).text
+        assert said in imported("conf", ("order=.*", f"order={order}"), lan="office back=dmz").text
 
 
 @pytest.mark.parametrize(
@@ -304,7 +304,7 @@ def test_a_machine_without_a_disk(kind: str, edit: Edit, network_boot: str) -> N
 
 def test_odd_keys() -> None:
     odd = 'guestinfo.a b@c[0] = "1"\nannotation = "the "old" shop"\nb.c = "1"\nb.c = "2"'
-    assert "guestinfo.a b@c[0], annotation, b.c" in " ".join(imported("vmx", line(odd)).text.split("\n# "))
+    assert "guestinfo.a b@c[0], b.c" in " ".join(imported("vmx", line(odd)).text.split("\n# "))
     found = imported("conf", ("sockets: 2", "smp: 3\ncdrom: none\nmemory: 300\nsome.thing: 1"))
     assert (found.vm["cpu"], found.vm["memory_mib"]) == (3, 300)
     assert "all lines with memory but the last" in found.text
@@ -356,3 +356,152 @@ def test_a_nic_on_a_lan_keeps_its_trunk_and_any_address() -> None:
     vm = imported("conf", trunk).vm
     assert (vm["vlans"], vm["filter"]) == (["10", "20-29"], False)
     assert "no longer carries the VLANs 10, 20-29" in imported("conf", trunk, lan="").text
+
+
+def domain(xml: str) -> Edit:
+    return "<novelty/>", xml
+
+
+def on_scsi(kind: str, model: str) -> list[Edit]:
+    controller = f"<devices><controller type='scsi' model='{model}'/>"
+    return {
+        "vmx": [("pvscsi", model)],
+        "ovf": [("AHCI", model), ("E1000", "VmxNet3")],
+        "conf": [(r"virtio(?=\d)", "scsi"), ("virtio", "vmxnet3"), line(f"scsihw: {model}")],
+        "xml": [("bus='virtio'", "bus='scsi'"), ("virtio", "vmxnet3"), ("<devices>", controller)],
+    }[kind]
+
+
+@pytest.mark.parametrize(
+    ("kind", "model", "bus"),
+    [
+        ("vmx", "pvscsi", "pvscsi"),
+        ("vmx", "lsisas1068", "lsi-sas"),
+        ("vmx", "lsilogic", "sata"),
+        ("ovf", "VirtualSCSI", "pvscsi"),
+        ("ovf", "LsiLogicSas", "lsi-sas"),
+        ("conf", "pvscsi", "pvscsi"),
+        ("conf", "megasas", "sata"),
+        ("xml", "vmpvscsi", "pvscsi"),
+        ("xml", "lsisas1068", "lsi-sas"),
+    ],
+)
+def test_the_devices_of_vmware_stay(kind: str, model: str, bus: str) -> None:
+    found = imported(kind, *on_scsi(kind, model))
+    assert (found.vm["disk_bus"], found.vm["card_model"]) == (bus, "vmxnet3")
+    assert ("needs ahci" in found.text) == (bus == "sata")
+
+
+def test_uefi_gets_a_bus_that_it_boots_from() -> None:
+    found = imported("vmx", line('firmware = "efi"'))
+    assert found.vm["disk_bus"] == "sata"
+    with pytest.raises(InputError, match="UEFI cannot boot from pvscsi"):
+        parse_ve(found.text.replace('"sata"', '"pvscsi"'))
+
+
+def adapters(*modes: str) -> list[Edit]:
+    old = "<DisabledModes><InternalNetwork name='old'/></DisabledModes>"
+    nics = "".join(f"<Adapter enabled='true'>{old}{mode}</Adapter>" for mode in modes)
+    return [("front|back", "Internal"), box(f"<Network>{nics}</Network>")]
+
+
+SOURCE = r"source \w+='(front|back)'"
+BOTH = "ethernet0.{0}\nethernet1.{0}"
+
+
+@pytest.mark.parametrize(
+    ("kind", "edits", "second"),
+    [
+        ("conf", [], "back"),
+        ("conf", [("=back", "=front,tag=7")], "front.7"),
+        ("vmx", [("networkName", "pvnID"), line(BOTH.format('connectionType = "pvn"'))], "pvn/back"),
+        ("vmx", [("networkName", "dvs.portgroupId"), line(BOTH.format('networkName = "a"'))], "a/back"),
+        ("vmx", [("networkName", "opaqueNetwork.id")], "bridged/back"),
+        ("xml", [(SOURCE, r"source network='ovs' portgroup='\1'")], "ovs/back"),
+        ("xml", [(SOURCE, r"source path='\1'"), ("'(network|bridge)'", "'vhostuser'")], "vhostuser/nic2"),
+        ("ovf", [("front|back", "")], "nic2"),
+        ("ovf", adapters("<InternalNetwork name='a'/>", "<InternalNetwork name='b'/>"), "Internal/b"),
+    ],
+)
+def test_networks_merge_only_on_request(kind: str, edits: list[Edit], second: str) -> None:
+    found = imported(kind, *edits, lan="wan")
+    assert (found.vm["lan"], found.vm["card"][0].get("lan")) == ("wan", None)
+    assert f"--lan {second}=LAN connects it" in found.text
+    for lan in ("wan", "dmz"):
+        assert imported(kind, *edits, lan=f"wan {second}={lan}").vm["card"][0]["lan"] == lan
+
+
+def test_nics_of_one_port_group_stay_together_under_the_short_name() -> None:
+    vm = imported("xml", (SOURCE, "source network='ovs' portgroup='a'"), lan="ovs=wan").vm
+    assert vm["lan"] == vm["card"][0]["lan"] == "wan"
+
+
+@pytest.mark.parametrize(
+    ("vlan", "network", "vlans"),
+    [
+        ("<vlan><tag id='7'/>", "front.7", None),
+        ("<vlan trunk='yes'><tag id='7'/>", "front", ["7"]),
+        ("<vlan><tag id='7' nativeMode='tagged'/><tag id='8'/>", "front", ["7", "8"]),
+        ("<vlan><tag id='7'/><tag id='8' nativeMode='untagged'/>", "front.8", None),
+    ],
+)
+def test_trunks_of_libvirt(vlan: str, network: str, vlans: list[str] | None) -> None:
+    found = imported("xml", ("(?<='front'/>)", f"{vlan}</vlan>"), lan=f"{network}=wan")
+    assert found.vm.get("vlans") == vlans
+    assert ("write vlans = ['7']" in found.text) == ("untagged" in vlan)
+
+
+PINS = "<vcpupin vcpu='0' cpuset='4'/><vcpupin vcpu='1' cpuset='{}'/>"
+BANDWIDTH = "<bandwidth><inbound average='1000'/><outbound average='1000'/></bandwidth>"
+
+
+@pytest.mark.parametrize(
+    ("kind", "edits", "keys"),
+    [
+        ("conf", [], {"slot": 18, "notes": "The shop"}),
+        ("conf", [line("tags: Prod;c++\nprotection: 1")], {"tags": ["prod", "c--"], "protected": True}),
+        ("conf", [line("hugepages: 2\nnuma: 1")], {"huge_pages": "2M", "numa_nodes": 2}),
+        ("conf", [line("hugepages: 1024")], {"huge_pages": None}),
+        ("conf", [line("vcpus: 1")], {"cpu": 1, "cpu_max": 2, "sockets": 2}),
+        ("conf", [line("startup: order=2,down=90")], {"shutdown_timeout_s": 90}),
+        ("conf", [line("migrate_downtime: 30")], {"downtime_max_ms": 10_000}),
+        ("conf", [line("cpu: EPYC,flags=+ibpb")], {"cpu_model": "EPYC,+ibpb"}),
+        ("conf", [line("cpu: x86-64-v2-AES")], {"cpu_model": None}),
+        ("conf", [line("ipconfig0: ip=192.0.2.5/24,gw=192.0.2.1")], {"address": "192.0.2.5/24"}),
+        ("conf", [line("ipconfig0: ip=dhcp")], {"address": None}),
+        ("vmx", [line('annotation = "a|0D|0Ab"')], {"notes": "a\nb", "slot": None}),
+        ("vmx", [line('ethernet0.pciSlotNumber = "1216"')], {"slot": 193, "machine": "q35"}),
+        ("vmx", [("256", "2048"), line('sched.mem.lpage.enable1GPage = "TRUE"')], {"huge_pages": "1G"}),
+        ("vmx", [line('sched.cpu.latencySensitivity = "high"')], {"dedicated_cores": True}),
+        ("vmx", [line('sched.cpu.shares = "6000"')], {"limits": {"cpu_shares": 300}}),
+        ("ovf", [in_item("front", config("slotInfo.pciSlotNumber", "160"))], {"slot": 160}),
+        ("ovf", [system("<DeleteProtected>true</DeleteProtected>")], {"protected": True}),
+        ("ovf", [system("<MaxMemorySizeMb>1024</MaxMemorySizeMb>")], {"memory_max_mib": 1024}),
+        (
+            "ovf",
+            [system("<AnnotationSection><Annotation>a</Annotation></AnnotationSection>")],
+            {"notes": "a"},
+        ),
+        ("ovf", [box("<CPU executionCap='40'/>")], {"limits": {"cpu_pct": 80}}),
+        ("xml", [domain("<maxMemory unit='GiB'>2</maxMemory>")], {"cpu_max": 4, "memory_max_mib": 2048}),
+        (
+            "xml",
+            [domain("<memoryBacking><hugepages/></memoryBacking>")],
+            {"huge_pages": "2M", "cpu_max": None},
+        ),
+        ("xml", [domain(f"<cputune>{PINS.format(5)}</cputune>")], {"dedicated_cores": True}),
+        ("xml", [domain(f"<cputune>{PINS.format('4-7')}</cputune>")], {"dedicated_cores": None}),
+        ("xml", [domain("<cputune><quota>25000</quota></cputune>")], {"limits": {"cpu_pct": 50}}),
+        ("xml", [("(?=</interface>)", BANDWIDTH)], {"limits": {"network_mbps": 17}}),
+        (
+            "xml",
+            [("(?=</disk>)", "<iotune><total_iops_sec>70</total_iops_sec></iotune>")],
+            {"limits": {"disk_iops": 70}},
+        ),
+        ("xml", [("q35", "i440fx"), ("(?<='front'/>)", "<address bus='0x00' slot='0x0a'/>")], {"slot": 10}),
+    ],
+)
+def test_settings_with_a_key_are_carried_over(kind: str, edits: list[Edit], keys: dict[str, Any]) -> None:
+    found = imported(kind, *edits)
+    written = tomllib.loads(found.text)["ve"] | found.vm
+    assert {key: written.get(key) for key in keys} == keys

@@ -35,11 +35,11 @@ def ovf(system: str, **cpu: int) -> Machine:
     ("machine", "expected"),
     [
         (domain(f"<vcpu>8</vcpu>{SMT}<features><hyperv/></features>"), (8, 2, 2, "windows")),
-        (domain(f"<vcpu current='4'>8</vcpu>{SMT}{OSINFO}"), (4, 1, 2, "windows")),
-        (domain(f"<vcpu current='5'>8</vcpu>{SMT}"), (5, 1, 1, "other")),
+        (domain(f"<vcpu current='4'>8</vcpu>{SMT}{OSINFO}"), (4, 2, 2, "windows")),
+        (domain(f"<vcpu current='5'>8</vcpu>{SMT}"), (5, 2, 2, "other")),
         (domain("<vcpu>4</vcpu>"), (4, 1, 1, "other")),
         (read_proxmox("sockets: 2\ncores: 3\nostype: win11"), (6, 2, 1, "windows")),
-        (read_proxmox("sockets: 2\ncores: 4\nvcpus: 3\nostype: l26"), (3, 1, 1, "other")),
+        (read_proxmox("sockets: 2\ncores: 4\nvcpus: 3\nostype: l26"), (3, 2, 1, "other")),
         (
             read_vmx('numvcpus = "8"\ncpuid.coresPerSocket = "4"\nguestOS = "windows9-64"'),
             (8, 2, 1, "windows"),
@@ -54,4 +54,10 @@ def test_the_file_has_topology_and_system(machine: Machine, expected: tuple[int,
     (vm,) = parse_ve(convert(machine, "a", "a", {}).text).vms
     hardware = vm.hardware.settled()
     assert (vm.cpu, hardware.sockets, hardware.threads, hardware.os) == expected
-    assert ("did not fill their sockets" in "".join(machine.changed)) == (vm.cpu == 5)
+    assert "did not fill" not in "".join(machine.changed)
+
+
+def test_cpus_that_fill_no_socket_become_the_cores_of_one() -> None:
+    machine = read_vmx('numvcpus = "5"\ncpuid.coresPerSocket = "2"')
+    assert machine.sockets == 1
+    assert "did not fill their sockets" in machine.changed[0]

@@ -21,6 +21,7 @@ from lucos.model import Event, Hardware, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.vm.features import unusual
 from lucos.model.vm.fields import SMALL_MIB
+from lucos.model.vm.hardware import BIOS_ONLY_BUSES
 from lucos.model.vm.volume import may_be_on_host
 
 USUAL_MIB, WINDOWS_MIB = 1024, 4096
@@ -87,6 +88,10 @@ async def check_images(
         if CD in known[image]:
             hint = f'in [[vm]] of a VE file, write cdrom = "{image}" and disk_gib = 20, and no image'
             raise InputError(f"{image} is a CD, and cannot be the disk of a VM", hint=hint)
+    for vm in (vm for vm in vms if vm.hardware.disk_bus in BIOS_ONLY_BUSES):
+        if vm.hardware.settled(known[vm.image]).firmware != "bios":
+            why = f"{vm.image} needs UEFI, which cannot boot from {vm.hardware.disk_bus}"
+            raise InputError(why, hint='write disk_bus = "sata"')
     for image in dict.fromkeys(cd for vm in vms for cd in vm.cdroms):
         await check_cd(agent, image, known)
     return known

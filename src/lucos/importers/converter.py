@@ -2,23 +2,42 @@
 
 from __future__ import annotations
 
+import re
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from hashlib import sha256
 from itertools import count
 from typing import NamedTuple
 
+import msgspec
+
 from lucos.common.errors import InputError
 from lucos.common.plain import one_line
-from lucos.environments.vefile.nics import NICS_MAX, is_assignable, parse_mac
+from lucos.environments.vefile.nics import NICS_MAX
 from lucos.environments.vefile.writer import Rows, Table, toml_of
 from lucos.importers.machine import CD, DISK, NETWORK, OTHER, Card, Disk, Machine
-from lucos.model import HOST_CPU
+from lucos.importers.networks import lans_of, nic_tables
+from lucos.model import HOST_CPU, Hardware
+from lucos.model.tags import TAGS_MAX
 from lucos.model.vm.data_disk import DISKS_MAX
+from lucos.model.vm.fields import SHUTDOWN_MAX_S
+from lucos.model.vm.hardware import BIOS_ONLY_BUSES
+from lucos.model.vm.tuning import pool_folder, tuning_fault
 
 # Guests of other controllers may have no virtio drivers, and nearly all have one for SATA.
-_BUSES = {"virtio": "virtio", "virtio-scsi": "scsi", "sata": "sata"}
+_BUSES = {"virtio": "virtio", "virtio-scsi": "scsi", "sata": "sata", "pvscsi": "pvscsi", "lsi-sas": "lsi-sas"}
 _DISK_NAME_MAX = 20
+_NOTES_MAX = 4096
+_RANGES = {
+    "shutdown_timeout_s": (1, SHUTDOWN_MAX_S),
+    "downtime_max_ms": (50, 10_000),
+    "limits.cpu_pct": (1, 25_600),
+    "limits.cpu_shares": (2, 10_000),
+    "limits.disk_shares": (2, 10_000),
+    "limits.disk_iops": (1, 10_000_000),
+    "limits.disk_mibps": (1, 10_000_000),
+    "limits.network_mbps": (1, 100_000),
+}
 
 
 class Converted(NamedTuple):
@@ -69,13 +88,10 @@ def convert(
 ) -> Converted:
     """The disks are the images `name`, `name-2` and so on.
 
-    `lans` has the LAN for each network of the description; that of "" is for all others.
+    `lans` has the LAN for each network of the description; that of "" is for the first other one.
     Unless NICs are `filtered`, the guest may use any address, as it did: descriptions name no addresses.
     """
-    networks = dict.fromkeys(nic.network for nic in machine.cards)
-    for network in lans.keys() - {"", *networks}:
-        hint = f"its NICs are on: {', '.join(networks) or 'nothing'}"
-        raise InputError(f"--lan: the VM has no NIC on {network!r}", hint=hint)
+    plugged = lans_of(machine.cards, lans)
     for what, has, most in (
         ("NICs", len(machine.cards), NICS_MAX),
         ("disks", len(machine.disks), DISKS_MAX + 1),
@@ -84,9 +100,7 @@ def convert(
             why = f"it has {has} {what}, and a VM of LUC OS may have {most}"
             raise InputError(why, file=source, hint="take some out of a copy of the file, and import that")
     first = machine.system_disk or next(iter(machine.disks), Disk("", "sata"))
-    bus = _BUSES.get(first.bus, "sata")
-    moved = dict.fromkeys(disk.bus for disk in machine.disks if _BUSES.get(disk.bus) != bus)
-    changed = [f"disks on {old} are now on {bus}" for old in moved] + machine.changed
+    changed = [*machine.changed]
     chipset = machine.chipset
     if (chipset, machine.firmware) == ("pc", "secure-boot"):
         chipset = "q35"
@@ -94,34 +108,44 @@ def convert(
     vm: Rows = {
         "name": name,
         "cpu": machine.cpu,
-        "sockets": machine.sockets if machine.sockets > 1 else None,
+        "cpu_max": machine.cpu_max or None,
+        "sockets": machine.sockets if machine.sockets > 1 or machine.tuning.get("numa_nodes") else None,
         "threads": machine.threads if machine.threads > 1 else None,
-        "cpu_model": HOST_CPU if machine.host_cpu else None,
+        "cpu_model": machine.cpu_model or None,
         "memory_mib": machine.memory_mib,
+        "memory_max_mib": machine.memory_max_mib or None,
         "os": "windows" if machine.windows else None,
         "firmware": machine.firmware or None,
         "machine": chipset or None,
         "tpm": machine.tpm,
         "clock": "local" if machine.local_time else "utc",
-        "disk_bus": bus,
+        "disk_bus": _bus(machine, first, changed),
         "uuid": machine.uuid or None,
-        **{f"limits.{field}": amount for field, amount in machine.limits.items() if amount},
+        "notes": _notes(machine, changed) or None,
+        "protected": machine.protected or None,
+        **_amounts(machine, changed),
     }
     left_out = list(dict.fromkeys(machine.left_out))
-    plugged = [lans.get(nic.network, lans.get("")) if nic.connected else None for nic in machine.cards]
+    vm |= _tuning(machine, left_out)
     vm["network_boot"] = network_boot(machine, [*map(bool, plugged)], changed, left_out) or None
     _add_first_disk(machine, first, vm, changed)
-    tables: list[Table] = [("[ve]", {"name": name, "image": name if first.source else None}), ("[[vm]]", vm)]
-    tables += _nics(machine, vm, plugged, changed, filtered)
+    ve: Rows = {
+        "name": name,
+        "image": name if first.source else None,
+        "tags": _tags(machine, changed) or None,
+    }
+    tables: list[Table] = [("[ve]", ve), ("[[vm]]", vm)]
+    tables += nic_tables(machine, vm, plugged, changed, filtered)
     tables += _data_disks(machine, first, name, changed)
-    if restart:
-        tables.append(("[reliability]", {"restart": restart}))
+    if restart or machine.fails_over:
+        tables.append(("[reliability]", {"restart": restart or "on-failure"}))
     if machine.firmware in ("uefi", "secure-boot"):
         left_out.append("UEFI variables (boot entries, own keys)")
     if machine.tpm:
         left_out.append("the secrets in the TPM: BitLocker will ask for its recovery key")
     notes = [one_line(f"changed: {note}") for note in changed]
     notes += [one_line(f"left out: {note}") for note in left_out]
+    notes += _needs(vm)
     if any(plugged) and not filtered:
         notes.append("filter = false keeps static addresses working, and needs an admin (see --filter)")
     unused = one_line(", ".join(dict.fromkeys(machine.unused)))
@@ -132,6 +156,73 @@ def convert(
 
 def _comment(lines: list[str]) -> str:
     return "".join(f"# {line}\n" for line in lines)
+
+
+def _bus(machine: Machine, first: Disk, changed: list[str]) -> str:
+    bus = _BUSES.get(first.bus, "sata")
+    if bus in BIOS_ONLY_BUSES and machine.firmware in ("uefi", "secure-boot"):
+        changed.append(f"its new UEFI firmware cannot boot from {bus}")
+        bus = "sata"
+    moved = dict.fromkeys(disk.bus for disk in machine.disks if _BUSES.get(disk.bus) != bus)
+    changed += [f"disks on {old} are now on {bus}" for old in moved]
+    if first.source and first.bus in moved and not machine.windows:
+        changed.append("Linux now needs ahci in its initramfs: if it lacks that, add it in the old VM first")
+    return bus
+
+
+def _notes(machine: Machine, changed: list[str]) -> str:
+    text = "\n".join(filter(None, dict.fromkeys(map(str.strip, machine.notes))))
+    text = re.sub(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\ufffe\uffff]", "", text)
+    if len(text) > _NOTES_MAX:
+        changed.append(f"its notes end after {_NOTES_MAX} characters")
+    return text[:_NOTES_MAX]
+
+
+def _tags(machine: Machine, changed: list[str]) -> list[str]:
+    tags: dict[str, None] = {}
+    for old in machine.tags:
+        new = re.sub(r"[^a-z0-9_.-]", "-", old.lower()).lstrip("_.-")[:63] if len(tags) < TAGS_MAX else ""
+        if new != old:
+            changed.append(f"its tag {old} is now {new or 'gone'}")
+        if new:
+            tags[new] = None
+    return list(tags)
+
+
+def _amounts(machine: Machine, changed: list[str]) -> Rows:
+    rows: Rows = {}
+    for key, (least, most) in _RANGES.items():
+        if amount := machine.amounts.get(key):
+            rows[key] = min(max(amount, least), most)
+            if rows[key] != amount:
+                changed.append(f"{key} is {rows[key]}, the nearest possible to {amount}")
+    return rows
+
+
+def _tuning(machine: Machine, left_out: list[str]) -> Rows:
+    """The tuning keys that fit the VM's size."""
+    rows: Rows = {}
+    for key, value in (each for each in machine.tuning.items() if each[1]):
+        try:
+            hardware = msgspec.convert({**rows, key: value, "threads": machine.threads}, Hardware)
+            fault = tuning_fault(hardware, machine.cpu, machine.memory_mib, grows=False)
+        except msgspec.ValidationError:
+            fault = key, f"cannot be {value}"
+        if fault:
+            left_out.append(f"{key}, which {fault[1]}")
+        else:
+            rows[key] = value
+    return rows
+
+
+def _needs(vm: Rows) -> Iterator[str]:
+    """What the VM asks of its host, and a new cluster may lack."""
+    if size := vm.get("huge_pages"):
+        yield f"huge_pages needs reserved pages on a host: echo COUNT >{pool_folder(str(size))}/nr_hugepages"
+    if vm.get("dedicated_cores"):
+        yield "dedicated_cores needs an admin, and a host with enough free cores"
+    if vm["cpu_model"] not in (None, HOST_CPU):
+        yield f"cpu_model needs a host that can run {vm['cpu_model']}; without that line, any host can"
 
 
 def _add_first_disk(machine: Machine, first: Disk, vm: Rows, changed: list[str]) -> None:
@@ -151,50 +242,6 @@ def _add_first_disk(machine: Machine, first: Disk, vm: Rows, changed: list[str])
 
 def _gib(disk: Disk) -> int:
     return max(1, -(-disk.size_bytes // 2**30))
-
-
-def _nics(
-    machine: Machine, vm: Rows, lans: Sequence[str | None], changed: list[str], filtered: bool
-) -> list[Table]:
-    """The tables for the NICs, whose LANs are `lans`. The first NIC is described in `vm`."""
-    if not machine.cards:
-        return []
-    model = "virtio" if any("virtio" in nic.model for nic in machine.cards) else "e1000e"
-    vm["card_model"] = model
-    further: list[Table] = []
-    network: list[Table] = []
-    macs = [parse_mac(nic.mac) for nic in machine.cards]
-    for number, (nic, mac, lan) in enumerate(zip(machine.cards, macs, lans, strict=True), 1):
-        repeated = bool(mac) and mac in macs[: number - 1]
-        rows: Rows = {"mac": mac if is_assignable(mac) and not repeated else None, "lan": lan}
-        was = f"NIC {number} was on {nic.network or 'a network'}"
-        if lan:
-            rows |= {"vlans": [*nic.vlans] or None, "filter": None if filtered else False}
-            if filtered:
-                changed.append(f"NIC {number} is filtered: a guest with a static address needs address = ...")
-        elif nic.vlans:
-            changed.append(f"NIC {number} no longer carries the VLANs {', '.join(nic.vlans)} (see --lan)")
-        if model not in nic.model:
-            changed.append(f"NIC {number} is now {model}, not {nic.model or 'the default model'}")
-        if not rows["mac"]:
-            why = f"{nic.mac!r} is reserved or not valid" if nic.mac else "the description has none"
-            why = f"NIC {macs.index(mac) + 1} has the same" if repeated else why
-            changed.append(f"NIC {number} gets a new MAC address: {why}")
-        if number == 1 and nic.connected:
-            vm |= rows
-            if not lan:
-                network.append(("[network]", {"uplink": True}))
-                changed.append(f"{was}, and is now in the VE's own network (see --lan)")
-                changed.append("that network needs DHCP in the guest: with a static address, use --lan")
-        else:
-            further.append(("[[vm.card]]", rows))
-            if not nic.connected:
-                changed.append(
-                    f"{was} with its link down, and is now unplugged (write lan in its [[vm.card]])"
-                )
-            elif not lan:
-                changed.append(f"{was}, and is now unplugged (see --lan)")
-    return further + network
 
 
 def _data_disks(machine: Machine, first: Disk, name: str, changed: list[str]) -> Iterator[Table]:

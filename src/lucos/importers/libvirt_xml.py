@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from fractions import Fraction
 from xml.etree.ElementTree import Element
 
 from lucos.common.errors import InputError
@@ -19,9 +20,12 @@ from lucos.importers.machine import (
     check_architecture,
     firmware,
     number,
+    positive,
+    scsi_bus,
     uuid_of,
 )
 from lucos.importers.xml_reading import Reading
+from lucos.model import HOST_CPU
 
 # Devices that LUC OS provides for every VM.
 _BUILT_IN = ("emulator", "controller", "console", "input", "graphics", "video", "memballoon", "rng", "panic")
@@ -41,6 +45,10 @@ def read_domain(root: Element) -> Machine:
         windows=xml.has(root.find("features/hyperv"))
         or any("microsoft.com/win" in each.get("id", "") for each in root.iterfind("metadata//{*}os")),
     )
+    machine.notes += [xml.field(root, "title"), xml.field(root, "description")]
+    machine.amounts["limits.disk_shares"] = positive(xml.text(root.find("blkiotune/weight")))
+    _add_tuning(machine, xml, root)
+    _add_cpu_limits(machine, xml, root.find("cputune"))
     _add_board(machine, xml, root)
     _add_firmware(machine, xml, root)
     _add_clock(machine, xml, root.find("clock"))
@@ -55,14 +63,50 @@ def _memory_mib(xml: Reading, root: Element) -> int:
     sizes = [(total, xml.text(total))]
     if total is None:
         sizes = [(cell, xml.attribute(cell, "memory")) for cell in root.iterfind("cpu/numa/cell")]
-    size_bytes = 0
-    for element, amount in sizes:
-        unit = xml.attribute(element, "unit") or "KiB"
-        if not (found := re.fullmatch(r"b|bytes?|([kmgt])(b|ib)?", unit.lower())):
-            raise InputError(f"memory has the unknown unit {unit!r}")
-        scale: int = (1000 if found[2] == "b" else 1024) ** "bkmgt".index(found[1] or "b")
-        size_bytes += number(amount, "memory") * scale
-    return -(-size_bytes // MIB)
+    return -(-sum(_bytes(xml, element, amount) for element, amount in sizes) // MIB)
+
+
+def _bytes(xml: Reading, element: Element | None, amount: str) -> int:
+    unit = xml.attribute(element, "unit") or "KiB"
+    if not (found := re.fullmatch(r"b|bytes?|([kmgt])(b|ib)?", unit.lower())):
+        raise InputError(f"memory has the unknown unit {unit!r}")
+    scale: int = (1000 if found[2] == "b" else 1024) ** "bkmgt".index(found[1] or "b")
+    return number(amount, "memory") * scale
+
+
+def _add_tuning(machine: Machine, xml: Reading, root: Element) -> None:
+    if xml.has(root.find("memoryBacking/hugepages")):
+        page = root.find("memoryBacking/hugepages/page")
+        machine.use_huge_pages(_bytes(xml, page, xml.attribute(page, "size") or "2048") // 1024)
+    pins = root.findall("cputune/vcpupin")
+    if pins and len({cpu for pin in pins if (cpu := attribute(pin, "cpuset")).isdecimal()}) >= machine.cpu:
+        machine.tuning["dedicated_cores"] = True
+        xml.whole(*pins)
+    machine.tuning["numa_nodes"] = len(root.findall("cpu/numa/cell"))
+    most = root.find("maxMemory")
+    machine.allow_hotplug(positive(xml.field(root, "vcpu")), _bytes(xml, most, xml.text(most) or "0") // MIB)
+
+
+def _add_cpu_limits(machine: Machine, xml: Reading, tune: Element | None) -> None:
+    limits_pct = []
+    for prefix, cpus in (("", machine.cpu), ("global_", 1)):
+        quota_us, period_us = (positive(xml.field(tune, prefix + name)) for name in ("quota", "period"))
+        limits_pct.append(-(-100 * cpus * quota_us // (period_us or 100_000)))
+    machine.amounts["limits.cpu_pct"] = min(filter(None, limits_pct), default=0)
+    machine.amounts["limits.cpu_shares"] = positive(xml.field(tune, "shares"))
+
+
+def _add_io_limits(machine: Machine, xml: Reading, disks: list[Element], nics: dict[Element, Card]) -> None:
+    tunes = {attribute(disk.find("target"), "dev"): disk.find("iotune") for disk in disks}
+    for key, option, unit in (("disk_iops", "total_iops_sec", 1), ("disk_mibps", "total_bytes_sec", MIB)):
+        amounts = {name: Fraction(positive(xml.field(tune, option)), unit) for name, tune in tunes.items()}
+        machine.add_limit(key, option, amounts)
+    rates_kib = {
+        f"NIC {index}": [positive(xml.at(nic, f"bandwidth/{way}bound", "average")) for way in ("in", "out")]
+        for index, nic in enumerate(nics, 1)
+        if nics[nic].connected
+    }
+    machine.add_bandwidth(rates_kib, unit_bps=8 * 1024)
 
 
 def _add_board(machine: Machine, xml: Reading, root: Element) -> None:
@@ -72,15 +116,19 @@ def _add_board(machine: Machine, xml: Reading, root: Element) -> None:
     machine.chipset = "q35" if "q35" in board else "pc"
     if not board.startswith(("pc", "q35")):
         machine.changed.append(f"the machine is now {machine.chipset}, not {board}")
-    if attribute(root.find("cpu"), "mode") in ("host-passthrough", "maximum"):
-        machine.host_cpu = bool(xml.at(root, "cpu", "mode"))
+    model = xml.text(root.find("cpu/model"))
+    if xml.at(root, "cpu", "mode") in ("host-passthrough", "maximum"):
+        machine.cpu_model = HOST_CPU
+    elif root.find("cpu/feature") is None:
+        machine.use_cpu_model(model)
+    elif model:  # libvirt writes the old host's CPU so, which may lack features of the plain model
+        machine.leave_out("CPU model", model)
     if (topology := root.find("cpu/topology")) is not None:
         names = ("sockets", "dies", "clusters", "cores", "threads")
         _, dies, clusters, cores, threads = (number(xml.attribute(topology, n) or "1", n) for n in names)
         machine.arrange(dies * clusters * cores, threads)
-    for path, what in (("os/kernel", "booting a kernel of the host"), ("cpu/model", "CPU model")):
-        if text := xml.text(root.find(path)):
-            machine.leave_out(what, text)
+    if kernel := xml.text(root.find("os/kernel")):
+        machine.leave_out("booting a kernel of the host", kernel)
     for feature in ("acpi", "apic"):
         xml.has(root.find(f"features/{feature}"))
 
@@ -123,13 +171,11 @@ def _add_clock(machine: Machine, xml: Reading, clock: Element | None) -> None:
 
 
 def _add_devices(machine: Machine, xml: Reading, root: Element) -> None:
-    virtio = {
-        controller.get("index", "0")
-        for controller in root.iterfind("devices/controller[@type='scsi']")
-        if controller.get("model", "").startswith("virtio")
-    }
-    made = {disk: _add_disk(machine, xml, disk, virtio) for disk in _by_name(root.findall("devices/disk"))}
+    controllers = root.iterfind("devices/controller[@type='scsi']")
+    models = {controller.get("index", "0"): controller.get("model", "") for controller in controllers}
+    made = {disk: _add_disk(machine, xml, disk, models) for disk in _by_name(root.findall("devices/disk"))}
     nics = {nic: _add_nic(machine, xml, nic) for nic in root.iterfind("devices/interface")}
+    _add_io_limits(machine, xml, [disk for disk in made if isinstance(made[disk], Disk)], nics)
     serial = root.find("devices/serial[@type='pty']")
     order: list[tuple[int, Element]] = []
     for device in root.iterfind("devices/*"):
@@ -159,7 +205,7 @@ def _by_name(disks: list[Element]) -> list[Element]:
     return sorted(disks, key=lambda disk: (buses[targets[disk][0]], len(targets[disk][1]), targets[disk][1]))
 
 
-def _add_disk(machine: Machine, xml: Reading, disk: Element, virtio_controllers: set[str]) -> Disk | str:
+def _add_disk(machine: Machine, xml: Reading, disk: Element, scsi_models: dict[str, str]) -> Disk | str:
     """Add a disk or a CD drive. Returns its boot order entry."""
     source = "".join(xml.at(disk, "source", name) for name in ("file", "dev", "volume", "name", "dir"))
     kind, name = xml.attribute(disk, "device") or "disk", xml.at(disk, "target", "dev")
@@ -171,8 +217,8 @@ def _add_disk(machine: Machine, xml: Reading, disk: Element, virtio_controllers:
         machine.leave_out("floppy drive" if kind == "floppy" else "folder as a disk", source)
         return OTHER if source else ""
     bus = xml.at(disk, "target", "bus") or {"vd": "virtio", "sd": "scsi"}.get(name[:2], "ide")
-    if bus == "scsi" and (xml.at(disk, "address", "controller") or "0") in virtio_controllers:
-        bus = "virtio-scsi"
+    if bus == "scsi":
+        bus = scsi_bus(scsi_models.get(xml.at(disk, "address", "controller") or "0", ""))
     paths = (f"/var/lib/libvirt/images/{source}",) if xml.at(disk, "source", "pool") == "default" else ()
     added = Disk(source or name, bus, xml.at(disk, "driver", "type"), paths=paths)
     added.transient = xml.has(disk.find("transient"))
@@ -180,7 +226,7 @@ def _add_disk(machine: Machine, xml: Reading, disk: Element, virtio_controllers:
     if kind == "lun":
         machine.leave_out(f"passing SCSI commands on to the device of disk {name}")
     for part in disk:
-        if part.tag in ("readonly", "shareable", "serial", "wwn", "iotune", "encryption", "blockio"):
+        if part.tag in ("readonly", "shareable", "serial", "wwn", "encryption", "blockio"):
             machine.leave_out(f"{part.tag} of disk {name}")
             xml.whole(part)
     return added
@@ -188,16 +234,32 @@ def _add_disk(machine: Machine, xml: Reading, disk: Element, virtio_controllers:
 
 def _add_nic(machine: Machine, xml: Reading, device: Element) -> Card:
     kind = xml.attribute(device, "type")
-    names = (xml.at(device, "source", name) for name in ("network", "bridge", "dev"))
+    name = next(
+        filter(None, (xml.at(device, "source", key) for key in ("network", "bridge", "dev", "name"))), ""
+    )
     nic = Card(
         xml.at(device, "model", "type").lower() or ("a NIC of the host" if kind == "hostdev" else "rtl8139"),
         xml.at(device, "mac", "address"),
-        ".".join(filter(None, (next(filter(None, names), kind), xml.at(device, "vlan/tag", "id")))),
+        name or kind,
         xml.at(device, "link", "state") != "down",
     )
     machine.cards.append(nic)
+    groups = xml.at(device, "source", "portgroup"), xml.at(device, "virtualport/parameters", "profileid")
+    nic.segment = "/".join(filter(None, groups)) if name else f"nic{len(machine.cards)}"
+    if (vlan := device.find("vlan")) is not None:
+        _add_vlans(machine, xml, vlan, nic)
+    if machine.chipset == "pc":
+        slot = xml.at(device, "address[@bus='0x00']", "slot")
+        nic.slot = int(slot, 16) if re.fullmatch(r"0x[0-9a-f]{1,2}", slot) else 0
     for part in device:
-        if part.tag in ("filterref", "bandwidth", "portForward") or (part.tag == "vlan" and len(part) > 1):
-            machine.leave_out(f"{part.tag.replace('vlan', 'further VLANs')} of NIC {len(machine.cards)}")
+        if part.tag in ("filterref", "portForward"):
+            machine.leave_out(f"{part.tag} of NIC {len(machine.cards)}")
             xml.whole(part)
     return nic
+
+
+def _add_vlans(machine: Machine, xml: Reading, vlan: Element, nic: Card) -> None:
+    modes = {xml.attribute(tag, "id"): xml.attribute(tag, "nativeMode") for tag in vlan.iterfind("tag")}
+    is_trunk = xml.attribute(vlan, "trunk") == "yes" or len(modes) > 1
+    native = next((tag for tag, mode in modes.items() if mode == "untagged" or not is_trunk), "")
+    machine.add_trunk(nic, [tag for tag in modes if tag not in (native, "0")], native)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from fractions import Fraction
+from math import ceil
 from uuid import UUID
 
 from lucos.common.errors import InputError
@@ -12,6 +14,10 @@ from lucos.common.errors import InputError
 MIB = 2**20
 DISK, CD, NETWORK, OTHER = "disk", "cd", "network", "other"
 """In a boot order: the first disk, a CD drive, all NICs, and a device that VMs of LUC OS lack."""
+_SCSI_BUSES = dict.fromkeys(("pvscsi", "vmpvscsi", "virtualscsi"), "pvscsi")
+_SCSI_BUSES |= dict.fromkeys(("lsisas1068", "lsilogicsas"), "lsi-sas")
+_CPUS_MAX, _MEMORY_MAX_MIB = 255, 256 * 1024
+"""Larger maxima need an IOMMU, or more address bits than some hosts have."""
 _UTC = re.compile(r"(etc/)?(utc|uct|gmt[+-]?0?|greenwich|universal|zulu)", re.IGNORECASE)
 
 
@@ -19,9 +25,9 @@ _UTC = re.compile(r"(etc/)?(utc|uct|gmt[+-]?0?|greenwich|universal|zulu)", re.IG
 class Disk:
     """`source` is what the description calls it; an empty disk has only `size_bytes`.
 
-    `bus` is virtio, virtio-scsi, scsi (any other controller), sata, or the other program's word. `paths` are
-    the places where its file may be, if `source` is no path. A `transient` disk forgets what was written
-    when the VM is powered off. `device` is its name in a vzdump backup.
+    `bus` is virtio, virtio-scsi, pvscsi, lsi-sas, scsi (any other), sata, or the other program's word.
+    `paths` are the places where its file may be, if `source` is no path. A `transient` disk forgets what was
+    written when the VM is powered off. `device` is its name in a vzdump backup.
     """
 
     source: str
@@ -35,11 +41,17 @@ class Disk:
 
 @dataclass(eq=False)
 class Card:
+    """`segment` tells separate networks of one name apart. Linux called the NIC ensN by its `slot`."""
+
     model: str
     mac: str = ""
     network: str = ""
     connected: bool = True
     vlans: tuple[str, ...] = ()
+    segment: str = ""
+    slot: int = 0
+    address: str = ""
+    gateway: str = ""
 
 
 Boot = Disk | Card | str
@@ -51,7 +63,7 @@ class Machine:
     """A reader accounts for each setting of its file: in a field here, or in one of the last three lists.
 
     `boot`, `firmware` and `chipset` are empty where the file does not say. `cds` has what its drives hold.
-    `uuid` is the SMBIOS UUID as the guest reads it. `limits` has fields of `Limits`.
+    `uuid` is the SMBIOS UUID as the guest reads it. `amounts` and `tuning` have keys of [[vm]]; 0 is unset.
     `left_out` names devices and state without a counterpart, `unused` all other settings that were not read.
     """
 
@@ -59,15 +71,22 @@ class Machine:
     cpu: int = 1
     sockets: int = 1
     threads: int = 1
-    host_cpu: bool = False
+    cpu_max: int = 0
+    cpu_model: str = ""
     memory_mib: int = 0
+    memory_max_mib: int = 0
     firmware: str = ""
     chipset: str = ""
     tpm: bool = False
     windows: bool = False
     local_time: bool = False
     uuid: str = ""
-    limits: dict[str, int] = field(default_factory=dict)
+    protected: bool = False
+    fails_over: bool = False
+    notes: list[str] = field(default_factory=list)
+    tags: list[str] = field(default_factory=list)
+    amounts: dict[str, int] = field(default_factory=dict)
+    tuning: dict[str, str | int] = field(default_factory=dict)
     disks: list[Disk] = field(default_factory=list)
     cards: list[Card] = field(default_factory=list)
     cds: list[str] = field(default_factory=list)
@@ -126,12 +145,69 @@ class Machine:
         if time:
             self.changed.append(f"its clock began at {time} at each start, and now has the true time")
 
+    def use_cpu_model(self, model: str, flags: Sequence[str] = ()) -> None:
+        """Keep a vendor's model. Generic ones such as kvm64 only serve migration, as our default does."""
+        named = ",".join((model, *flags))
+        if re.fullmatch(r"[A-Z][A-Za-z0-9_.-]{0,63}(,\+(?!hv-)[a-z0-9-]{1,32}){0,32}", named):
+            self.cpu_model = named
+        elif named:
+            self.leave_out("CPU model", named)
+
+    def use_huge_pages(self, size_kib: int) -> None:
+        self.tuning["huge_pages"] = {2048: "2M", 2**20: "1G"}.get(size_kib, f"{size_kib}K")
+
+    def add_limit(self, key: str, option: str, amounts: Mapping[str, Fraction | int]) -> None:
+        """Merge the limits of all disks or NICs into one VM limit that slows no device down."""
+        if not (limited := ", ".join(device for device in amounts if amounts[device])):
+            return
+        if free := ", ".join(device for device in amounts if not amounts[device]):
+            self.leave_out(f"{option} of {limited}", f"limits.{key} would limit {free}, too")
+            return
+        most = ceil(sum(amounts.values()) if key == "network_mbps" else max(amounts.values()))
+        self.amounts[f"limits.{key}"] = most
+        if len(amounts) > 1:
+            self.changed.append(f"{option} of {limited} is now one setting, limits.{key} = {most}")
+
+    def add_bandwidth(self, rates: Mapping[str, Sequence[int]], unit_bps: int) -> None:
+        """`rates` has the limits of each NIC in both directions."""
+        amounts = {}
+        for nic, both in rates.items():
+            amounts[nic] = Fraction(max(both) * unit_bps if all(both) else 0, 10**6)
+            if min(both) != max(both):
+                self.leave_out(f"the lower bandwidth of {nic} in one direction")
+        self.add_limit("network_mbps", "bandwidth", amounts)
+
+    def add_trunk(self, nic: Card, vlans: Sequence[str], native: str) -> None:
+        """`native` is the VLAN of the guest's untagged frames. A LAN on a VLAN carries no other VLANs."""
+        if not native:
+            nic.vlans = tuple(vlans)
+            return
+        nic.network += f".{native}"
+        if vlans:
+            remedy = f"on a LAN that has VLAN {native} untagged, write vlans = {[*vlans]}"
+            self.leave_out(f"further VLANs of NIC {self.cards.index(nic) + 1}", remedy)
+
+    def allow_hotplug(self, cpu_max: int, memory_max_mib: int = 0) -> None:
+        """Call this when the size and `tuning` are known, and before `arrange`."""
+        if cpu_max <= self.cpu and memory_max_mib <= self.memory_mib:
+            return
+        if self.tuning.get("numa_nodes") == 1:  # QEMU's memory hotplug needs that node
+            del self.tuning["numa_nodes"]
+        if tuned := [key for key, value in self.tuning.items() if value]:
+            self.leave_out("CPU and memory hotplug", f"{tuned[0]} needs a fixed size")
+            return
+        cpus, size_mib = min(cpu_max, _CPUS_MAX), min(memory_max_mib, _MEMORY_MAX_MIB)
+        self.cpu_max = cpus if cpus > self.cpu else 0
+        self.memory_max_mib = size_mib if size_mib > self.memory_mib else 0
+        if (cpus, size_mib) != (cpu_max, memory_max_mib):
+            self.leave_out(f"hotplug beyond {_CPUS_MAX} CPUs or {_MEMORY_MAX_MIB} MiB")
+
     def arrange(self, cores: int, threads: int = 1) -> None:
-        """Set the CPU topology from the `cores` per socket. Empty hotplug sockets are dropped."""
+        """Set the CPU topology from the `cores` per socket."""
         if not cores * threads:
             return
-        if self.cpu % (cores * threads) == 0:
-            self.sockets, self.threads = self.cpu // (cores * threads), threads
+        if (cpus := self.cpu_max or self.cpu) % (cores * threads) == 0:
+            self.sockets, self.threads = cpus // (cores * threads), threads
         elif self.cpu > cores * threads or threads > 1:
             self.changed.append(
                 f"its {self.cpu} CPUs did not fill their sockets, and are now the cores of one"
@@ -167,6 +243,16 @@ def is_on(text: str, what: str) -> bool:
 
 def firmware(*, uefi: bool, secure: bool) -> str:
     return "bios" if not uefi else "secure-boot" if secure else "uefi"
+
+
+def scsi_bus(controller: str, default: str = "scsi") -> str:
+    """The `Disk.bus` for a controller model, as any of the formats names it."""
+    return "virtio-scsi" if "virtio" in controller.lower() else _SCSI_BUSES.get(controller.lower(), default)
+
+
+def positive(text: str) -> int:
+    """An optional amount. Formats write "none" as -1, off or unlimited, which all give 0."""
+    return int(text) if re.fullmatch(r"[0-9]{1,20}", text.strip()) else 0
 
 
 def check_architecture(name: str) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from functools import cached_property
+from functools import cached_property, partial
 from math import prod
 from urllib.parse import unquote
 from xml.etree.ElementTree import Element
@@ -36,10 +36,13 @@ from lucos.importers.machine import (
     firmware,
     is_on,
     number,
+    positive,
+    scsi_bus,
 )
 from lucos.importers.virtualbox import add_virtualbox
-from lucos.importers.vmx import add_clock, boot_order
+from lucos.importers.vmx import add_clock, add_tuning, boot_order, shares_of, slot_of
 from lucos.importers.xml_reading import Reading
+from lucos.model import HOST_CPU
 
 # The values of ResourceType in CIM_ResourceAllocationSettingData.
 _CPU, _MEMORY, _NIC, _FLOPPY = "3", "4", "10", "14"
@@ -67,24 +70,25 @@ class _Envelope:
     def __init__(self, description: Description, system: Element) -> None:
         self._ovf, self._system, self._xml = description, system, Reading(description.root)
         self._machine = Machine(name=self._xml.field(system, "Name") or self._xml.attribute(system, "id"))
+        self._cpu_max, self._cores, self._threads = 0, 0, 1
 
     def read(self) -> Machine:
         machine, ovf, xml = self._machine, self._ovf, self._xml
         self._add_system()
         self._add_sections()
+        self._add_firmware()
         made = {item: self._add_item(item) for item in ovf.items}
         kinds = [text(item, "ResourceType") for item in ovf.items]
         for kind in (kind for kind in (_CPU, _MEMORY) if kinds.count(kind) > 1):
             machine.leave_out(f"all items for its {_ITEMS[kind]} but the last")
         disks = {drive: self._add_disk(drive) for drive in ovf.drives}
-        self._add_firmware()
         self._add_boot_order(made, disks)
         add_clock(machine, self._config)
-        if zone := xml.field(self._system, "TimeZone"):
-            machine.follow_zone(zone)
-        if is_on(xml.field(self._system, "IsStateless"), "IsStateless"):
-            for disk in machine.disks:
-                disk.transient = True
+        add_tuning(machine, self._config)
+        machine.notes += map(xml.text, sections(self._system, "Annotation"))
+        self._add_ovirt()
+        machine.allow_hotplug(self._cpu_max, positive(xml.field(self._system, "MaxMemorySizeMb")))
+        machine.arrange(self._cores, self._threads)
         if (box := child(self._system, "Machine")) is not None:
             add_virtualbox(machine, xml, box)
         machine.unused += xml.unread(_label, _CAPTIONS)
@@ -95,6 +99,23 @@ class _Envelope:
         found = self._ovf.config(key) if item is None else config_of(item, key)
         self._xml.whole(found)
         return attribute(found, "value")
+
+    def _add_ovirt(self) -> None:
+        machine, field = self._machine, partial(self._xml.field, self._system)
+        if zone := field("TimeZone"):
+            machine.follow_zone(zone)
+        if is_on(field("IsStateless"), "IsStateless"):
+            for disk in machine.disks:
+                disk.transient = True
+        machine.notes += [field("Description"), field("Comment")]
+        machine.protected = is_on(field("DeleteProtected"), "DeleteProtected")
+        machine.fails_over = is_on(field("AutoStartup"), "AutoStartup")
+        machine.amounts["downtime_max_ms"] = positive(field("MigrationDowntime"))
+        machine.use_cpu_model(field("CustomCpuName"))
+        if is_on(field("UseHostCpu"), "UseHostCpu"):
+            machine.cpu_model = HOST_CPU
+        if pages := re.search(r"\bhugepages=([1-9][0-9]{0,9})", text(self._system, "PredefinedProperties")):
+            machine.use_huge_pages(int(pages[1]))
 
     def _add_system(self) -> None:
         xml, found = self._xml, sections(self._system, "OperatingSystemSection")
@@ -185,10 +206,13 @@ class _Envelope:
             parts = ("num_of_sockets", "cpu_per_socket", "threads_per_cpu")
             sockets, cores, threads = (number(xml.field(item, part) or "1", part) for part in parts)
             machine.cpu = sockets * cores * threads
-            machine.arrange(cores, threads)
+            self._cores, self._threads = cores, threads
+            self._cpu_max = positive(xml.field(item, "max_num_of_vcpus"))
         else:
             machine.cpu = self._number(xml.field(item, "VirtualQuantity"), "the number of CPUs")
-            machine.arrange(self._number(xml.field(item, "CoresPerSocket") or "0", "CoresPerSocket"))
+            self._cores = self._number(xml.field(item, "CoresPerSocket") or "0", "CoresPerSocket")
+        if "vmx-" in text(child(self._ovf.hardware, "System"), "VirtualSystemType"):
+            machine.amounts["limits.cpu_shares"] = shares_of(xml.field(item, "Weight"), machine.cpu)
 
     def _add_nic(self, item: Element) -> Card:
         xml = self._xml
@@ -198,15 +222,17 @@ class _Envelope:
         mac = xml.field(item, "MACAddress") or xml.field(item, "Address")
         connected = [is_on(xml.field(item, name) or "1", name) for name in switches]
         nic = Card(_OVIRT_NICS.get(model, model), mac, xml.field(item, "Connection"), all(connected))
+        nic.slot = slot_of(self._config("slotInfo.pciSlotNumber", item))
+        place = dict(re.findall(r"(\w+)=(0x[0-9a-f]{2})\b", text(item, "Address")))
+        if self._machine.chipset == "pc" and place.get("bus") == "0x00":
+            nic.slot = int(place.get("slot", "0"), 16)
         self._machine.cards.append(nic)
         return nic
 
     def _add_disk(self, drive: Drive) -> Disk:
         machine, xml, item = self._machine, self._xml, drive.item
         name = xml.attribute(drive.disk, "diskId") or text(item, "HostResource") or text(item, "ElementName")
-        bus = (
-            "virtio-scsi" if "virtio" in xml.field(drive.controller, "ResourceSubType").lower() else drive.bus
-        )
+        bus = scsi_bus(xml.field(drive.controller, "ResourceSubType"), drive.bus)
         bus = xml.attribute(drive.disk, "disk-interface").lower().replace("_", "-") or bus
         xml.known(*(child(item, part) for part in ("HostResource", "Parent", "AddressOnParent")))
         capacity, unit = (xml.attribute(drive.disk, key) for key in ("capacity", "capacityAllocationUnits"))

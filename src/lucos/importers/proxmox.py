@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Container
+from contextlib import suppress
 from fractions import Fraction
 from math import ceil
+from urllib.parse import unquote
 
 from lucos.common.errors import InputError
+from lucos.environments.vefile.nics import CardTable, checked_link
 from lucos.images.formats.vma import MEMORY, Header
 from lucos.importers.machine import (
     CD,
@@ -24,9 +27,12 @@ from lucos.importers.machine import (
     in_order,
     is_on,
     number,
+    positive,
+    scsi_bus,
     settings,
     uuid_of,
 )
+from lucos.model import HOST_CPU
 
 _CONFIG, _FIREWALL = "qemu-server.conf", "qemu-server.fw"
 _LINE = re.compile(r"([A-Za-z][\w.-]*)\s*:(.*)")
@@ -34,9 +40,10 @@ _SECTION = re.compile(r"^[ \t]*\[(.+)\][ \t]*$", re.MULTILINE)
 _DRIVE = re.compile(r"(ide|scsi|virtio|sata)\d+")
 _BOOT_ORDER = ("ide", "scsi", "virtio", "sata")
 _LEGACY_BOOT = {"c": DISK, "d": CD, "n": NETWORK}
+_PC_SLOTS = {f"net{index}": 18 + index for index in range(6)}
 _MODEL = re.compile(r"virtio|e1000.*|i8255.*|ne2k_.*|pcnet|rtl8139|vmxnet3")
 _DEVICE = re.compile(
-    r"(hostpci|usb|audio|parallel|virtiofs|unused|ipconfig)\d+|serial[1-9]"
+    r"(hostpci|usb|audio|parallel|virtiofs|unused)\d+|serial[1-9]"
     r"|args|hookscript|ivshmem|watchdog|vmstate|amd-sev|intel-tdx"
 )
 
@@ -81,13 +88,19 @@ def read_proxmox(text: str, backed_up: Container[str] | None = None) -> Machine:
         name=take("name"),
         uuid=uuid_of(take("smbios1", "uuid"), "smbios1"),
         cpu=number(take("vcpus", default="0"), "vcpus") or cores * sockets,
-        host_cpu=model.lower() in ("host", "max"),
         memory_mib=number(take("memory", "current", "512"), "memory"),
         firmware=firmware(uefi=bios == "ovmf", secure=keys),
         chipset="q35" if "q35" in take("machine", "type").lower() else "pc",
         local_time=is_on(take("localtime", default=str(windows)), "localtime"),
         windows=windows,
     )
+    if pages := take("hugepages"):
+        machine.use_huge_pages(1024 * (2 if pages == "any" else number(pages, "hugepages")))
+    if is_on(take("numa"), "numa"):
+        machine.tuning["numa_nodes"] = sum(bool(re.fullmatch(r"numa\d+", key)) for key in conf) or sockets
+    machine.allow_hotplug(cores * sockets)
+    if "memory" in conf.get("hotplug", ""):
+        machine.leave_out("memory hotplug without a maximum", "see memory_max_mib")
     machine.arrange(cores)
     if take("tpmstate0", "file"):
         machine.add_tpm(take("tpmstate0", "version", "v1.2"))
@@ -95,15 +108,15 @@ def read_proxmox(text: str, backed_up: Container[str] | None = None) -> Machine:
         machine.start_clock(start)
     for key in dict.fromkeys(overridden):
         machine.leave_out(f"all lines with {key} but the last, as in Proxmox VE")
-    if model and not machine.host_cpu:
-        machine.leave_out("CPU model", model)
-    if take("cpulimit"):  # parse the whole text, or 0,5 would count as 5
-        machine.limits["cpu_pct"] = ceil(100 * _amount(conf["cpulimit"], "cpulimit"))
-    if shares := number(take("cpuunits", default="0"), "cpuunits"):
-        machine.limits["cpu_shares"] = min(max(shares, 2), 10_000)
+    if model.lower() in ("host", "max"):
+        machine.cpu_model = HOST_CPU
+    else:
+        machine.use_cpu_model(model, re.findall(r"[^;]+", take("cpu", "flags")))
+    machine.notes.append(unquote("\n".join(re.findall(r"(?m)^#(?!qmdump#|vzdump#)(.*)", present))))
+    _add_management(machine, conf, parts)
     disks: dict[str, dict[str, str]] = {}
     nics: dict[str, dict[str, str]] = {}
-    scsi = "virtio-scsi" if take("scsihw").lower().startswith("virtio") else "scsi"
+    scsi = scsi_bus(take("scsihw"))
     made: dict[str, Boot] = {}
     for key in (key for bus in _BOOT_ORDER for key in in_order(conf) if key.startswith(bus)):
         if drive := _DRIVE.fullmatch(key):
@@ -121,6 +134,7 @@ def read_proxmox(text: str, backed_up: Container[str] | None = None) -> Machine:
     for key in in_order(conf):
         if re.fullmatch(r"net\d+", key):
             _add_nic(machine, key, parts[key])
+            _add_address(machine.cards[-1], parts.get(key.replace("net", "ipconfig"), {}))
             made[key] = machine.cards[-1]
             if machine.cards[-1].connected:
                 nics[key] = parts[key]
@@ -142,7 +156,9 @@ def read_proxmox(text: str, backed_up: Container[str] | None = None) -> Machine:
             machine.leave_out("pending changes" if name.upper() == "PENDING" else f"snapshot {name}")
     for key, options in parts.items():
         # Other values may be free text, such as a password.
-        named = _DRIVE.fullmatch(key) or re.fullmatch(r"net\d+|cpu|machine|efidisk0|tpmstate0|smbios1", key)
+        named = _DRIVE.fullmatch(key) or re.fullmatch(
+            r"(net|ipconfig)\d+|cpu|machine|efidisk0|tpmstate0|smbios1", key
+        )
         machine.unused += [f"{key}.{option}" if named else key for option in options]
     return machine
 
@@ -160,17 +176,28 @@ def _amount(text: str, what: str) -> Fraction:
 
 
 def _add_limit(machine: Machine, field: str, option: str, devices: dict[str, dict[str, str]]) -> None:
-    """Merge Proxmox VE's per-device limits (rates in MiB/s) into one VM limit that slows no device down."""
+    scale = Fraction(8 * MIB, 10**6) if option == "rate" else 1  # from MiB/s
     amounts = {key: _amount(each.pop(option, ""), f"{option} of {key}") for key, each in devices.items()}
-    if not (limited := ", ".join(key for key in amounts if amounts[key])):
-        return
-    if free := ", ".join(key for key in amounts if not amounts[key]):
-        machine.leave_out(f"{option} of {limited}", f"limits.{field} would limit {free}, too")
-        return
-    most = sum(amounts.values()) * Fraction(8 * MIB, 10**6) if option == "rate" else max(amounts.values())
-    machine.limits[field] = ceil(most)
-    if len(amounts) > 1:
-        machine.changed.append(f"{option} of {limited} is now one setting, limits.{field} = {ceil(most)}")
+    machine.add_limit(field, option, {key: amount * scale for key, amount in amounts.items()})
+
+
+def _add_management(machine: Machine, conf: dict[str, str], parts: dict[str, dict[str, str]]) -> None:
+    def whole(key: str) -> str:
+        """A value without options, in which a comma is text."""
+        parts.pop(key, None)
+        return conf.get(key, "")
+
+    machine.notes.append(unquote(whole("description")))
+    machine.tags = re.findall(r"[^;,\s]+", whole("tags"))
+    machine.protected = is_on(whole("protection"), "protection")
+    machine.amounts |= {
+        "shutdown_timeout_s": positive(parts.get("startup", {}).pop("down", "")),
+        "downtime_max_ms": ceil(1000 * _amount(whole("migrate_downtime"), "migrate_downtime")),
+        "limits.cpu_pct": ceil(100 * _amount(whole("cpulimit"), "cpulimit")),
+        "limits.cpu_shares": number(whole("cpuunits") or "0", "cpuunits"),
+    }
+    if cores := whole("affinity"):
+        machine.leave_out(f"affinity to the host's cores {cores}", "see dedicated_cores")
 
 
 def _add_drive(machine: Machine, key: str, volume: str, bus: str, options: dict[str, str]) -> Boot:
@@ -204,16 +231,20 @@ def _add_drive(machine: Machine, key: str, volume: str, bus: str, options: dict[
 def _add_nic(machine: Machine, key: str, options: dict[str, str]) -> None:
     model = next(filter(_MODEL.fullmatch, options), "") or options.pop("model", "") or options.pop("", "")
     mac = options.pop(model, "") or options.pop("macaddr", "")
-    network = ".".join(filter(None, (options.pop("bridge", "nat"), options.pop("tag", ""))))
-    machine.cards.append(
-        Card(model.lower(), mac, network, not is_on(options.pop("link_down", ""), "link_down"))
-    )
+    bridge, connected = options.pop("bridge", ""), not is_on(options.pop("link_down", ""), "link_down")
+    nic = Card(model.lower(), mac, bridge or "nat", connected, segment="" if bridge else key)
+    nic.slot = _PC_SLOTS.get(key, 0) if machine.chipset == "pc" else 0
+    machine.cards.append(nic)
+    machine.add_trunk(nic, re.findall(r"[^;]+", options.pop("trunks", "")), options.pop("tag", ""))
     if is_on(options.pop("firewall", ""), "firewall"):
         machine.leave_out("firewall rules", key)
-    if "." not in network:
-        machine.cards[-1].vlans = tuple(filter(None, options.pop("trunks", "").split(";")))
-    elif trunks := options.pop("trunks", ""):  # a LAN on a VLAN carries no other VLANs
-        machine.leave_out(f"further VLANs of {key}", trunks)
+
+
+def _add_address(nic: Card, options: dict[str, str]) -> None:
+    """Take a static IPv4 address out of an ipconfig, if a VE file accepts it."""
+    with suppress(InputError):
+        checked_link(CardTable("lan", options.get("ip", ""), options.get("gw", "")), "")
+        nic.address, nic.gateway = options.pop("ip", ""), options.pop("gw", "")
 
 
 def read_backup(header: Header) -> Machine:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from urllib.parse import unquote
 
 from lucos.common.errors import InputError
@@ -20,14 +20,20 @@ from lucos.importers.machine import (
     in_order,
     is_on,
     number,
+    positive,
+    scsi_bus,
     settings,
     uuid_of,
 )
+from lucos.model.vm.limits import USUAL_SHARES
 
 _LINE = re.compile(r'([^="]++)=\s*+(?:"([^"]*)"|"(?!.*=\s*+")(.*)"|([^"“”\'#]*+))\s*+(?:#.*)?')
 _DRIVE = re.compile(r"((ide|scsi|sata|nvme)\d+):\d+")
 _BOOT_ORDER = ("ide", "scsi", "sata", "nvme")
 _BOOT_DEVICES = {"hdd": DISK, "hd": DISK, "cdrom": CD, "cd": CD, "net": NETWORK}
+_NETWORK_NAMES = ("networkname", "dvs.portgroupid", "vnet", "connectiontype")
+_NETWORK_IDS = ("pvnid", "opaquenetwork.id", "dvs.switchid", "bsdname")
+_SHARES = {"low": 50, "high": 200}
 # Standard devices, which VMs of LUC OS have too.
 _BUILT_IN = re.compile(r"(ide|scsi|sata|nvme|pcibridge|hpet|vmci)\d+|svga|usb(_xhci)?:\d+")
 
@@ -77,7 +83,9 @@ def read_vmx(text: str) -> Machine:
     machine.uuid = uuid_of(vmx.text("uuid.bios"), "uuid.bios", little_endian=windows or swapped)
     if state := vmx.text("checkpoint.vmstate"):
         machine.leave_out("the memory of the suspended VM", state)
+    machine.notes.append(vmx.text("annotation"))
     add_clock(machine, vmx.text)
+    add_tuning(machine, vmx.text)
     _add_devices(machine, vmx)
     machine.unused += [key for key in vmx if key != ".encoding"]
     return machine
@@ -89,6 +97,40 @@ def add_clock(machine: Machine, setting: Callable[[str], str]) -> None:
         machine.local_time = False
         machine.shift_clock(shift, "s")
     machine.start_clock(setting("rtc.startTime"))
+
+
+def add_tuning(machine: Machine, setting: Callable[[str], str]) -> None:
+    if is_on(setting(key := "sched.mem.lpage.enable1GPage"), key):
+        machine.tuning["huge_pages"] = "1G"
+    if setting("sched.cpu.latencySensitivity").lower() == "high":
+        machine.tuning["dedicated_cores"] = True
+    if per_node := positive(setting("numa.vcpu.maxPerVirtualNode")):
+        machine.tuning["numa_nodes"] = -(-machine.cpu // per_node)
+    if shares := shares_of(setting("sched.cpu.shares"), machine.cpu):
+        machine.amounts["limits.cpu_shares"] = shares
+    if limit_mhz := positive(setting("sched.cpu.max")):
+        machine.leave_out(f"the CPU limit of {limit_mhz} MHz", "see limits.cpu_pct")
+    hotplug = ("vcpu.hotadd", "mem.hotadd", "cpuHotAddEnabled", "memoryHotAddEnabled")
+    if keys := [key for key in hotplug if is_on(setting(key), key)]:
+        machine.leave_out(f"{' and '.join(keys)} without a maximum", "see cpu_max and memory_max_mib")
+
+
+def shares_of(level: str, devices: int = 1) -> int:
+    """VMware's normal level is 1000 for each CPU or disk, and gives 0."""
+    shares = _SHARES.get(level.lower()) or -(-positive(level) // (10 * max(devices, 1)))
+    return 0 if shares == USUAL_SHARES else shares
+
+
+def _add_limits(machine: Machine, vmx: _Settings, disks: Collection[str], nics: Mapping[str, Card]) -> None:
+    caps = {disk: vmx.text(f"sched.{disk}.throughputcap").lower().removesuffix("iops") for disk in disks}
+    machine.add_limit("disk_iops", "throughputCap", {disk: positive(cap) for disk, cap in caps.items()})
+    machine.add_limit("disk_shares", "shares", {d: shares_of(vmx.text(f"sched.{d}.shares")) for d in disks})
+    rates_kbps = {
+        name: [positive(vmx.text(f"{name}.{way}bw.limit")) for way in ("rx", "tx")]
+        for name, nic in nics.items()
+        if nic.connected
+    }
+    machine.add_bandwidth(rates_kbps, unit_bps=1000)
 
 
 def boot_order(setting: Callable[[str], str], nics: Mapping[str, Card]) -> list[Boot]:
@@ -130,6 +172,10 @@ def _add_devices(machine: Machine, vmx: _Settings) -> None:
             machine.leave_out(device, vmx.text(f"{device}.hostpath"))
     machine.cards = list(nics.values())
     machine.disks = sorted(disks.values(), key=lambda disk: _BOOT_ORDER.index(disk.bus))
+    models = {name: vmx.text(f"{name}.virtualdev") for name in {each.partition(":")[0] for each in disks}}
+    for device, disk in disks.items():
+        disk.bus = scsi_bus(models[device.partition(":")[0]], disk.bus)
+    _add_limits(machine, vmx, disks, nics)
     named = [disks[device] for device in _words(vmx.text("bios.hddorder")) if device in disks]
     machine.boot_from(boot_order(vmx.text, nics), named)
 
@@ -137,12 +183,25 @@ def _add_devices(machine: Machine, vmx: _Settings) -> None:
 def _nic(vmx: _Settings, device: str) -> Card:
     static, generated = vmx.text(f"{device}.address"), vmx.text(f"{device}.generatedaddress")
     is_static = vmx.text(f"{device}.addresstype", "generated").lower() == "static"
-    networks = [
-        vmx.text(f"{device}.{key}") for key in ("networkname", "dvs.portgroupid", "vnet", "connectiontype")
-    ]
+    network, segment = _network(vmx, device)
     return Card(
         vmx.text(f"{device}.virtualdev", "vlance").lower(),
         (static or generated) if is_static else (generated or static),
-        next(filter(None, networks), "bridged"),
+        network,
         vmx.on(f"{device}.startconnected", "true"),
+        segment=segment,
+        slot=slot_of(vmx.text(f"{device}.pcislotnumber")),
     )
+
+
+def _network(vmx: _Settings, device: str) -> tuple[str, str]:
+    """A NIC's network and segment. Keys of an earlier connection stay in the file, so all of them count."""
+    values = [vmx.text(f"{device}.{key}") for key in _NETWORK_NAMES]
+    name = next(filter(None, values), "bridged")
+    values += [vmx.text(f"{device}.{key}").replace(" ", "") for key in _NETWORK_IDS]
+    return name, "/".join(value for value in values if value not in ("", name, "bridged"))
+
+
+def slot_of(pci_slot_number: str) -> int:
+    """The slot that the guest sees. The bits from 10 on are the bridge's function, so 1184 gives ens161."""
+    return sum(divmod(positive(pci_slot_number), 1024))

@@ -134,6 +134,7 @@ class VmSpec(msgspec.Struct, frozen=True):
     `waits_for_host`: the VE file forbids a failover with older data when the host is lost.
     `other_site`: the replicas of the VM's disks must be on a different site than its host.
     `image_hardware`: non-default values that the image adds to `hardware` at boot. Only for placement.
+    `nic_slots`: the key `slot` of `interface`, then of each of `links`. 0 is none, and never comes last.
     """
 
     id: VmId
@@ -177,6 +178,7 @@ class VmSpec(msgspec.Struct, frozen=True):
     devices: Devices | msgspec.UnsetType = msgspec.UNSET
     overflow: bool | msgspec.UnsetType = msgspec.UNSET
     downtime_max_ms: int | msgspec.UnsetType = msgspec.UNSET
+    nic_slots: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def counted(self) -> Counts:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 
@@ -15,7 +16,7 @@ from lucos.disks.migration.tunnel import Way
 from lucos.hypervisors.libvirt.adapter import LibvirtHypervisor
 from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.hypervisors.libvirt.domains import Domains
-from lucos.model import Migrate, VmSpec
+from lucos.model import Hardware, Migrate, VmSpec
 
 
 class Migrated(Exception):
@@ -39,6 +40,7 @@ def migrate(monkeypatch: pytest.MonkeyPatch, major: int, *, force: bool = False)
     monkeypatch.setattr("libvirt_qemu.qemuMonitorCommand", monitor)
     hypervisor, domains = object.__new__(LibvirtHypervisor), object.__new__(Domains)
     domains.find = domains.next_state = lambda _: None
+    domains.spec_of = lambda vm: VmSpec(vm, "ve", "debian")
     hypervisor._machines, hypervisor._actions = domains, None
     hypervisor._connection = SimpleNamespace(qemu_version=10_000_002)
     hypervisor._migrations = SimpleNamespace(run=copy_disks_and_memory)
@@ -55,6 +57,15 @@ def test_old_qemu_migrates_when_forced_and_new_qemu_always(monkeypatch: pytest.M
     for major, force in ((7, True), (8, False), (10, False)):
         with pytest.raises(Migrated):
             migrate(monkeypatch, major, force=force)
+
+
+def test_pvscsi_with_a_failed_request_is_not_saved(tmp_path: Path) -> None:
+    domains, errors = object.__new__(Domains), {"vda": libvirt().VIR_DOMAIN_DISK_ERROR_NO_SPACE}
+    domains.spec_of = lambda vm: VmSpec(vm, "ve", "debian", hardware=Hardware(disk_bus="pvscsi"))
+    domains.find = lambda _: SimpleNamespace(diskErrors=lambda: errors)
+    for save in (domains._save, domains.copy_memory, lambda vm, _: domains.check_migration(vm)):
+        with pytest.raises(Refused, match="waits for its disk"):
+            save("ve.vm", tmp_path)
 
 
 @pytest.mark.parametrize(("major", "streams"), [(7, None), (8, None), (9, 4)])

@@ -25,6 +25,7 @@ from lucos.common.errors import AlreadyExists, InputError, LucError, OperationFa
 from lucos.common.plain import amount, listed
 from lucos.common.retries import Attempts
 from lucos.control.context import Context, Permission
+from lucos.control.outdated_hosts import refuse_newer_settings
 from lucos.control.queries.trackers import documents_of, survey_of
 from lucos.control.queries.vjobs import check_name
 from lucos.control.table import operation
@@ -188,6 +189,7 @@ async def restore(
                 name, f"{name} usually starts after {listed(absent)}, which this cluster lacks"
             )
     await check_name(context, name)
+    await refuse_newer_settings(agent, ve.vms)
     await managed(quiet(context), partial(CheckNewVe, ve=ve, in_place=in_place), {name})
     lacking = [*await hosts_without(agent, target.name)]
     if lacking:

@@ -14,6 +14,7 @@ from lucos.common.errors import InputError
 from lucos.common.tomlfile import Places
 from lucos.model import LanLink
 from lucos.model.safe_strings import LanName
+from lucos.model.vm.hardware import NIC_SLOTS
 from lucos.model.vm.lan_filter import GRANTED_MAX, parse_prefix, parse_vlans
 
 NICS_MAX = 10
@@ -33,6 +34,7 @@ class CardTable(msgspec.Struct, forbid_unknown_fields=True):
     extra_addresses: list[str] = []
     vlans: list[int | str] = []
     filter: bool = True
+    slot: int = 0
 
 
 class Nics:
@@ -123,6 +125,26 @@ def _grants(nic: CardTable, fault: Fault) -> dict[str, Any]:
     if grants and not nic.lan:
         raise fault(min(grants), f"{min(grants)} is for a NIC on a LAN", 'add lan = "office"')
     return grants
+
+
+def checked_slots(
+    nics: Sequence[CardTable], machine: str | None, number: int, places: Places
+) -> tuple[int, ...]:
+    """`VmSpec.nic_slots` for the [[vm]] with this index."""
+    slots = [nic.slot for nic in nics]
+    for index, slot in (each for each in enumerate(slots) if each[1]):
+        place = (f"vm.{number}.card", index - 1) if index else ("vm", number)
+        # Without `machine`, the image may choose either.
+        if slot not in (possible := NIC_SLOTS[machine or "pc"]):
+            hint = "" if machine == "q35" else 'machine = "q35" has more slots'
+            raise places.error(f"slot must be {possible[0]} to {possible[-1]}", *place, "slot", hint=hint)
+        if slot in slots[:index]:
+            raise places.error(f"another NIC has slot {slot}", *place, "slot")
+    if nics[0].lan:
+        slots.insert(0, 0)
+    while slots and not slots[-1]:
+        slots.pop()
+    return tuple(slots)
 
 
 def checked_link(nic: CardTable, vm: str) -> LanLink:

@@ -13,6 +13,7 @@ from lucos.model.vm.features import unusual
 from lucos.model.vm.fields import VM_FIELDS, Changes
 from lucos.model.vm.hardware import COLD_BUSES, TUNING
 from lucos.model.vm.limits import MEMORY_STEP_MIB
+from lucos.model.vm.nics import slots_by_mac
 
 _NICS = ("lan", "cards", "interface")
 _FIXED = tuple(name for name, when in VM_FIELDS.items() if when is Changes.RESTART and name not in _NICS)
@@ -89,6 +90,8 @@ def why_nics_stay(running: Instance, wanted: VmSpec, platform: Platform) -> str:
     """Why the VM's NICs cannot be hot-plugged; else "". The guest may still decline."""
     if running.spec.hardware.boots_from_network:
         return "the NICs are boot devices"
+    if (running.spec.nic_slots, slots_by_mac(running.spec)) != (wanted.nic_slots, slots_by_mac(wanted)):
+        return "slots are assigned at boot"
     if lacking := {*wanted.lan_names} - {*platform.lans, *running.spec.lan_names}:
         return f"its host lacks the LAN {min(lacking)}"
     return why_no_hotplug(running, platform)

@@ -30,7 +30,7 @@ from lucos.environments.vefile.network import (
     with_lan_rules,
     with_rules,
 )
-from lucos.environments.vefile.nics import CardTable, Nics
+from lucos.environments.vefile.nics import CardTable, Nics, checked_slots
 from lucos.environments.vefile.options import ReadOptions, reading_of
 from lucos.model import (
     HOST_CPU,
@@ -151,6 +151,7 @@ class _Group(VmTable, frozen=True, forbid_unknown_fields=True):
     extra_addresses: list[str] = []
     vlans: list[int | str] = []
     filter: bool = True
+    slot: int = 0
     card: list[CardTable] = []
     limits: _Limits = _Limits()
     site: str = ""
@@ -400,6 +401,7 @@ def _described(
                 hardware=hardware,
                 cdroms=cdroms,
                 cards=tuple(nics.further.get(full, ())),
+                nic_slots=checked_slots(group.cards(), hardware.machine, number, places) or msgspec.UNSET,
                 limits=Limits(*msgspec.structs.astuple(group.limits)),
                 uuid=group.uuid.lower(),
                 unset=() if group.memory_mib else ("memory_mib",),

@@ -138,6 +138,8 @@ def _vm_keys(ve: VirtualEnvironment, vm: VmSpec, stated: VmSpec, *, fixed: bool)
         return {key: value for key, value in keys.items() if key in NIC_KEYS and value != ""}
 
     network = ve.network or Network()
+    by_table = (vm.nic_slots or ())[1 if vm.lan else 0 :]
+    slots = {index: {"slot": slot} for index, slot in enumerate(by_table) if slot}
     keys = {key: getattr(vm, key) for key in _SAME_KEYS if getattr(vm, key) != getattr(_BLANK, key)}
     is_default = vm.waits_for_host or (vm.durability == HOST and ve.reliability.restart is Restart.NEVER)
     keys |= vm.hardware.chosen() | {
@@ -154,10 +156,10 @@ def _vm_keys(ve: VirtualEnvironment, vm: VmSpec, stated: VmSpec, *, fixed: bool)
         "protected": vm.protected or None,
         "allow": network.allow.get(vm.id) if ve.network else vm.lan_allow,
         "limits": plain(vm.limits) or None,
-        "card": [*map(nic, vm.cards)] or None,
+        "card": [nic(link) | slots.get(index, {}) for index, link in enumerate(vm.cards, 1)] or None,
     }
     own = {"address": network.fixed.get(vm.id) if fixed else None, "mac": network.macs.get(vm.id)}
-    return dict(plain(keys | (nic(vm.lan) if vm.lan else own)))
+    return dict(plain(keys | (nic(vm.lan) if vm.lan else own) | slots.get(0, {})))
 
 
 def _update_vms(text: VeText, stated: VirtualEnvironment, ve: VirtualEnvironment) -> None:

@@ -80,6 +80,7 @@ def _host_loss(vm: VmSpec) -> Settings:
 _SETTINGS: dict[str, Callable[[VmSpec], Settings]] = {
     "lan": _nics,
     "cards": _nics,
+    "nic_slots": lambda vm: {f"slot of NIC {n}": it for n, it in enumerate(vm.nic_slots or ()) if it},
     "interface": _interface,
     "cloud_init": _cloud_init,
     "waits_for_host": _host_loss,

@@ -42,6 +42,7 @@ from lucos.hypervisors.libvirt.xml.arrival import arrival_xml
 from lucos.hypervisors.libvirt.xml.board import board_of
 from lucos.hypervisors.libvirt.xml.domain import BALLOON_PERIOD_S, domain_xml, spec_of_domain, uuid_of_domain
 from lucos.hypervisors.libvirt.xml.hostdevs import hostdev_sources, with_hostdevs
+from lucos.hypervisors.libvirt.xml.nic_slots import with_nic_slots
 from lucos.hypervisors.libvirt.xml.numa import on_nodes
 from lucos.hypervisors.libvirt.xml.saved_memory import renew, snapshot_xml
 from lucos.hypervisors.settings import HypervisorSettings, uri_of_running
@@ -192,15 +193,16 @@ class Domains(Machines):
         xml = domain_xml(spec, uuid, accel, log, self._settings.disks_socket, cores=cores)
         try:
             if machine:
-                self._start(arrival_xml(xml, machine), self._lv.VIR_DOMAIN_START_PAUSED)
+                self._start(spec, arrival_xml(xml, machine), self._lv.VIR_DOMAIN_START_PAUSED)
             else:
                 with self._devices.assigned(self.device_holders, spec) as devices:
-                    self._start(with_hostdevs(xml, devices))
+                    self._start(spec, with_hostdevs(xml, devices))
         except self._lv.libvirtError:
             self.check_new(spec.id)  # another caller may have created it first
             raise
 
-    def _start(self, xml: str, flags: int = 0) -> None:
+    def _start(self, spec: VmSpec, xml: str, flags: int = 0) -> None:
+        xml = with_nic_slots(xml, spec)
         with self._pinning.placed(xml) as placed:
             self._raw.createXML(placed or xml, flags)
 
@@ -253,7 +255,17 @@ class Domains(Machines):
     def unpause(self, vm: str) -> None:
         self.find(vm).resume()
 
+    def _has_pvscsi(self, vm: str) -> bool:
+        return self.spec_of(vm).hardware.disk_bus == "pvscsi"
+
+    def check_savable(self, vm: str) -> None:
+        """QEMU aborts if it saves a PVSCSI controller that holds a failed request."""
+        if self._has_pvscsi(vm) and self.find(vm).diskErrors():
+            why = f"{vm} waits for its disk, and with PVSCSI cannot be saved or migrated meanwhile"
+            raise Refused(why, hint="luc doctor says what is wrong with the disk")
+
     def _save(self, vm: str, path: Path) -> None:
+        self.check_savable(vm)
         with self._apart() as apart:
             saving = apart.lookupByUUIDString(self.find(vm).UUIDString())
             saving.saveFlags(str(path), None, self._lv.VIR_DOMAIN_SAVE_RUNNING)
@@ -275,6 +287,7 @@ class Domains(Machines):
 
     def copy_memory(self, vm: str, path: Path) -> None:
         """Write a paused VM's memory to a file in the format of a suspend. The VM stays paused."""
+        self.check_savable(vm)
         domain = self.find(vm)
         flags = self._lv.VIR_DOMAIN_SNAPSHOT_CREATE_NO_METADATA
         with self._apart() as apart:
@@ -312,6 +325,7 @@ class Domains(Machines):
         return int(json.loads(answer)["return"]["qemu"]["major"])
 
     def check_migration(self, vm: str) -> None:
+        self.check_savable(vm)
         if (major := self._qemu_major(vm)) < 8:
             raise Refused(
                 f"{vm} runs on QEMU {major}, which can corrupt the memory of a guest that migrates live",
@@ -332,6 +346,8 @@ class Domains(Machines):
             xml = domain.XMLDesc(lv.VIR_DOMAIN_XML_MIGRATABLE)
             parameters[lv.VIR_MIGRATE_PARAM_DEST_XML] = on_nodes(xml, request.numa_nodes)
         flags = lv.VIR_MIGRATE_LIVE | lv.VIR_MIGRATE_PEER2PEER | lv.VIR_MIGRATE_AUTO_CONVERGE
+        if self._has_pvscsi(vm):
+            flags |= lv.VIR_MIGRATE_ABORT_ON_ERROR
         streams = stream_count(way, self.spec_of(vm).memory_mib, bandwidth_mibps)
         if request.post_copy:
             flags |= lv.VIR_MIGRATE_POSTCOPY  # QEMU 10.0 refuses it with several streams

@@ -173,6 +173,7 @@ SETTINGS = (
         Option("Let a live migration pause it for up to MS ms: 50 to 10000; 0 for the default, 1000.", "MS"),
         since="0.5.0",
     ),
+    Setting("nic_slots", Changes.RESTART, Owners.ANY, since="0.5.0"),
 )
 VM_FIELDS = {row.name: row.changes for row in SETTINGS if row.record is VmSpec}
 FILE_KEYS = {row.name: row for row in SETTINGS if row.record is VmSpec and row.kind}

@@ -17,6 +17,8 @@ BIOS_ONLY_BUSES = ("pvscsi", "lsi-sas")
 """Debian's OVMF has no drivers for them."""
 COLD_BUSES = {"sata": "SATA", "lsi-sas": "LSI SAS"}
 """The buses without hotplug, with their names in messages."""
+NIC_SLOTS = {"pc": range(3, 32), "q35": range(1, 8192)}
+"""The slot numbers that a NIC can have on each machine."""
 Clock = Literal["utc", "local"]
 System = Literal["windows", "other"]
 NetworkBoot = Literal["never", "first", "last"]
@@ -79,8 +81,8 @@ class Hardware(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
         if firmware == "secure-boot" and self.machine == "pc":
             firmware = "uefi"  # only the image asked for it
         disk_bus, card_model = wanted.disk_bus or "virtio", wanted.card_model or "virtio"
-        if disk_bus in BIOS_ONLY_BUSES and firmware != "bios":  # the image asked for one of the two
-            firmware, disk_bus = ("bios", disk_bus) if self.disk_bus else (firmware, "sata")
+        if disk_bus in BIOS_ONLY_BUSES and firmware != "bios":
+            disk_bus = "sata"
         express = firmware != "bios" or disk_bus not in ("virtio", "scsi") or card_model != "virtio"
         return Hardware(
             firmware=firmware,

@@ -29,6 +29,12 @@ def nics_of(spec: VmSpec) -> list[Nic]:
     return [Nic(own.card_mac, own.network, own.addresses, own.gateway), *found] if own else found
 
 
+def slots_by_mac(spec: VmSpec) -> dict[str, int]:
+    """The NICs whose slot the VE file names."""
+    macs = (spec.interface.card_mac if spec.interface else "", *(link.mac for link in spec.links))
+    return {mac: slot for mac, slot in zip(macs, spec.nic_slots or (), strict=False) if mac and slot}
+
+
 def with_nics_of(source: VmSpec, spec: VmSpec) -> VmSpec:
     """`spec` with the NICs of `source`. Firewall rules and grants stay those of `spec` where possible."""
     interface = source.interface

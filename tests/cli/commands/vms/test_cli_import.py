@@ -52,8 +52,10 @@ def test_a_vm_is_imported_whole(kind: str, luc: Luc, described: Described) -> No
     ve = tomllib.loads(text)
     (vm,) = ve["vm"]
     assert (vm["cpu"], vm["memory_mib"], vm["mac"]) == (2, 256, MACS[0])
-    assert vm["card"] == [{"mac": MACS[1], "lan": "office", "filter": False}]
-    devices = ("virtio", "virtio") if kind in ("xml", "conf") else ("sata", "e1000e")
+    slot = {"slot": 19} if kind == "conf" else {}
+    assert vm["card"] == [{"mac": MACS[1], "lan": "office", "filter": False, **slot}]
+    emulated = ("pvscsi", "vmxnet3") if kind == "vmx" else ("sata", "e1000e")
+    devices = ("virtio", "virtio") if kind in ("xml", "conf") else emulated
     assert (vm["disk_bus"], vm["card_model"]) == devices
     assert "left out: CD drive" in ran.out
     assert re.search("left out: (sound|audio0)", ran.out)
@@ -104,7 +106,7 @@ BOX = "<Machine><Hardware><Firmware type='EFI'/><Network><Adapter enabled='true'
         ),
         ("conf", "novelty: 1", "bios: ovmf # new\ntpmstate0: local:2", {"firmware": "uefi", "tpm": True}),
         ("conf", "boot: .*", "scsihw: virtio-scsi-single\nscsi0: a:b", {"disk_bus": "scsi"}),
-        ("conf", "=00:50", "=FE:50", {"card": [{}]}),
+        ("conf", "=00:50", "=FE:50", {"card": [{"slot": 19}]}),
         ("conf", "memory: 256", "memory: current=300", {"memory_mib": 300}),
         ("xml", "<os>", "<os firmware='efi'><nvram template='OVMF_VARS_4M.ms.fd'/>", SECURE),
         ("xml", "<os>", "<os><loader secure='yes' type='pflash'/>", {"firmware": "uefi"}),

@@ -57,7 +57,7 @@ def import_(
     ],
     name: Annotated[str, "The name of the VE and its images. Default: the VM's."] = "",
     lan: Annotated[
-        list[str] | None, "LAN puts all NICs on a LAN of the hosts, NETWORK=LAN those of one network."
+        list[str] | None, "NETWORK=LAN puts the NICs of a network on a LAN; LAN alone, those of the first."
     ] = None,
     disk: Annotated[list[str] | None, "NAME=FILE: where a disk is now."] = None,
     filtered: Annotated[

@@ -61,6 +61,7 @@ def start_sending(domains: Domains, vm: str, socket: str) -> None:
 
 def progress(domains: Domains, vm: str) -> MigrationProgress | None:
     job = _ask(domains, vm, "query-migrate")
+    domains.check_savable(vm)
     if (ram := job.get("ram")) is None:
         return None
     return MigrationProgress(

@@ -6,6 +6,7 @@ has no element for a separate UUID, so QEMU gets it as an argument.
 
 from __future__ import annotations
 
+from itertools import pairwise
 from xml.etree import ElementTree
 
 _QEMU = "http://libvirt.org/schemas/domain/qemu/1.0"
@@ -15,6 +16,12 @@ _ARGUMENTS = f"{{{_QEMU}}}commandline"
 
 def board_xml(uuid: str) -> str:
     return f"<commandline xmlns='{_QEMU}'><arg value='-smbios'/><arg value='{_VALUE}{uuid}'/></commandline>"
+
+
+def add_arguments(domain: ElementTree.Element, *values: str) -> None:
+    (arguments,) = domain.findall(_ARGUMENTS) or [ElementTree.SubElement(domain, _ARGUMENTS)]
+    for value in values:
+        ElementTree.SubElement(arguments, f"{{{_QEMU}}}arg", value=value)
 
 
 def board_of(xml: str) -> str:
@@ -28,7 +35,11 @@ def board_of(xml: str) -> str:
 def with_board(xml: str, uuid: str) -> str:
     """The domain XML with this SMBIOS UUID. With "", the guest sees the domain's UUID."""
     domain = ElementTree.fromstring(xml)
+    old = [argument.get("value", "") for argument in domain.iterfind(f"{_ARGUMENTS}/*")]
     domain[:] = [part for part in domain if part.tag != _ARGUMENTS]
     if uuid:
         domain.append(ElementTree.fromstring(board_xml(uuid)))
+    for option, value in pairwise(old):
+        if option == "-global":
+            add_arguments(domain, option, value)
     return ElementTree.tostring(domain, "unicode")
