@@ -69,6 +69,7 @@ mkdir -p "$root/usr/share/luc"
 tar -c -C integrations --exclude=__pycache__ . | tar -x -C "$root/usr/share/luc"
 install -Dm644 LICENSE "$root/usr/share/doc/luc/copyright"
 printf "\nThe web UI's libraries have their own licences, in /opt/luc/%s.\n" $vendor >>"$root/usr/share/doc/luc/copyright"
+echo "So do the Python packages in /opt/luc/lib." >>"$root/usr/share/doc/luc/copyright"
 cp -r docs "$root/usr/share/doc/luc"
 gzip -9nc CHANGELOG.md >"$root/usr/share/doc/luc/changelog.gz"
 

@@ -68,6 +68,10 @@ async def roll_back(history, site, number, writes):
     assert {name: cell(history, site).began[name] for name in writes} == writes
 
 
+def generation_shares(history, site):
+    return {name: it.current.generation_share for name, it in cell(history, site).lineages.items()}
+
+
 def stored_writes(history, site):
     images = history.luc.cell_of[SITES[site][0]].storage.store.images.values()
     return {write for image in images for it in image.versions.values() for write in it.data.writes}
@@ -89,7 +93,7 @@ def before(monkeypatch, kind, action):
 @pytest.mark.parametrize("text", [SHOP, PLAIN, STORED], ids=["replicated", "plain", "stored"])
 def test_checkpoints_tour_the_sites(play, text, stopped):
     async def story(history):
-        made = []
+        made, shares = [], generation_shares(history, "paris")
         for source, target in (("paris", "nice"), ("nice", "paris"), ("paris", "lyon")):
             made.append(await checkpoint(history, source))
             if stopped:
@@ -100,6 +104,7 @@ def test_checkpoints_tour_the_sites(play, text, stopped):
             for lineage in await VOLUMES.values(history.agent(target)):
                 assert len(lineage.current.seals) == len(lineage.seals) == len(made)
             await history.agent(target).call(requests.Start("shop"))
+            assert generation_shares(history, target) == shares
         assert [number for number, _ in made] == [1, 2, 3]
         for each in made:
             await roll_back(history, "lyon", *each)

@@ -49,6 +49,7 @@ class Machine(msgspec.Struct, frozen=True, omit_defaults=True):
     processor: Annotated[str, Meta(pattern=r"^[ -~]{0,4000}\Z")] = ""
     addresses: Annotated[dict[_Name, dict[_Part, _Name]], Meta(max_length=256)] = {}
     paused: bool = False
+    generation_id: Uuid = ""
 
     @classmethod
     def of(cls, spec: VmSpec) -> Machine:

@@ -30,7 +30,7 @@ class Attachment(msgspec.Struct, frozen=True):
 
     With a `source`, `former` is a detached and complete disk on that host, which renames it. This host takes
     the disk over as after a migration. If `source` cannot hand it over, the port raises `Refused` and changes
-    nothing. `replicated` is set only for a memory volume.
+    nothing. `replicated` is set only for a memory volume. `generation_share`: see `volumes.generation_ids`.
     """
 
     disk: str
@@ -39,6 +39,7 @@ class Attachment(msgspec.Struct, frozen=True):
     least: int = 0
     source: str = ""
     replicated: bool = False
+    generation_share: str = ""
 
 
 class ScrubStatus(msgspec.Struct, frozen=True, omit_defaults=True):

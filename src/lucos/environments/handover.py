@@ -28,6 +28,7 @@ from lucos.model.vm.durability import REPLICATED
 from lucos.registry.releases import all_upgraded
 from lucos.resources import ownership
 from lucos.resources.messages import Execute
+from lucos.volumes.generation_ids import ZERO_SHARE
 from lucos.volumes.handover import Handover
 from lucos.volumes.lineage import Lineage, Why
 from lucos.volumes.records import change
@@ -120,7 +121,8 @@ async def _keep(ctx: TrackerContext, move: Move, span: Span) -> None:
         in_store = lives_in_store(span.ve, spec) or not await all_upgraded(ctx.calls)
         arrived = partial(arrived, came_from=move.peer) if in_store else partial(arrived, asynchronous=True)
     for volume in volumes_of([spec]):
-        notify(ctx.world, await change(ctx.calls, volume, arrived))
+        share = move.generation_id if volume == spec.id else ZERO_SHARE
+        notify(ctx.world, await change(ctx.calls, volume, partial(arrived, generation_share=share)))
 
 
 async def _give_up(ctx: TrackerContext, move: Move, span: Span, why: Why) -> None:

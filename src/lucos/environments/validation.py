@@ -135,6 +135,7 @@ def _without_state(vm: VmSpec) -> VmSpec:
         leases=(),
         vendor="",
         image_hardware=msgspec.UNSET,
+        generation_id=msgspec.UNSET,
         near=checked_near(vm.near_to) if vm.near_to else msgspec.UNSET,
         unset=tuple(field for field in vm.unset if field == "memory_mib"),
         cloud_init=vm.cloud_init and vm.cloud_init.as_in_file,

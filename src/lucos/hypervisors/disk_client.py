@@ -25,6 +25,7 @@ from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.model.vm.volume import memory_volume, seal_of
 from lucos.storage import protocol
+from lucos.volumes.generation_ids import generation_id_of
 
 T = TypeVar("T")
 Volumes = Mapping[str, Attachment]
@@ -146,6 +147,8 @@ class Disks:
 
         Return the image's metadata, and the spec with these disks, CD versions and the image's hardware.
         """
+        generation_id = generation_id_of(it.generation_share for it in volumes.values())
+        spec = msgspec.structs.replace(spec, generation_id=generation_id or msgspec.UNSET)
         how = volumes[spec.id]
         own, disk = image in (LEFT, LAST) or bool(how.former and seal_of(image)), how.disk
         image = spec.image if own else image or spec.image

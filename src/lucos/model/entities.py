@@ -135,6 +135,7 @@ class VmSpec(msgspec.Struct, frozen=True):
     `other_site`: the replicas of the VM's disks must be on a different site than its host.
     `image_hardware`: non-default values that the image adds to `hardware` at boot. Only for placement.
     `nic_slots`: the key `slot` of `interface`, then of each of `links`. 0 is none, and never comes last.
+    `generation_id`: the VM generation ID that the guest sees. Its host sets it at each start.
     """
 
     id: VmId
@@ -179,6 +180,8 @@ class VmSpec(msgspec.Struct, frozen=True):
     overflow: bool | msgspec.UnsetType = msgspec.UNSET
     downtime_max_ms: int | msgspec.UnsetType = msgspec.UNSET
     nic_slots: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
+    enroll_2023_cas: bool | msgspec.UnsetType = msgspec.UNSET
+    generation_id: Uuid | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def counted(self) -> Counts:

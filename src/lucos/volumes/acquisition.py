@@ -31,6 +31,7 @@ from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.volume import seal_of
 from lucos.registry.releases import all_upgraded
+from lucos.volumes.generation_ids import ZERO_SHARE, new_share
 from lucos.volumes.lineage import Lineage, Volume, Why, display_name
 from lucos.volumes.moves import replicate
 from lucos.volumes.records import (
@@ -159,14 +160,13 @@ class Acquisition:
                 continue
             volume = lineage.current
             assert volume
-            if way.seen and (
-                way.seen.asleep or (way.seen.slept and source == LEFT) or seal_of(source) in way.seen.slept
-            ):
+            if way.seen and _resumes(way.seen, source):
                 self.slept[name] = replace(way.seen, disk=volume.disk)
             self._report(lineage, source, way)
             if lineage.busy:
                 await finish_tasks(self._calls, lineage)
-            return Attachment(volume.disk, way.former, way.force, volume.version, way.source)
+            how = Attachment(volume.disk, way.former, way.force, volume.version, way.source)
+            return replace(how, generation_share=volume.generation_share)
         raise Refused(f"other hosts keep changing {display_name(name)}", hint="try again")
 
     def _opened(self, source: str, way: _OpenPlan, salt: int, lineage: Lineage) -> Lineage:
@@ -216,11 +216,20 @@ class Acquisition:
             stale_replica=(volume.replica or volume.stale_replica) if kept and not replicated else "",
             asleep=False,
             other_site=False,
+            generation_share=self._kept_share(name, before, source, way)
+            or new_share(lineage.disk_name(salt)),
             seals=volume.stopped().seals
             if way.former
             else tuple(replace(it, abandoned=True) for it in volume.seals),
         )
         return replace(lineage.put(volume), epoch=lineage.epoch + 1)
+
+    def _kept_share(self, name: str, volume: Volume | None, source: str, way: _OpenPlan) -> str:
+        """The volume's share of the generation ID, if it continues with its newest data."""
+        continues = source in (LEFT, LAST) and not (way.force or self._is_fresh(name))
+        if not (volume and (volume.begun or volume.origin)):
+            return ZERO_SHARE if continues and name != self._spec.id else ""
+        return volume.generation_share if continues or _resumes(volume, source) else ""
 
     def _is_fresh(self, name: str) -> bool:
         return self._spec.fresh and name == self._spec.id
@@ -357,6 +366,8 @@ class Acquisition:
                 return None
             assert volume
             for how in ways:
+                if behind := bool(how) and not complete:
+                    await change(self._calls, name, Lineage.rewound)
                 task = ImageTask(Verb.PROMOTE, name, how, volume.heir)
                 try:
                     hosts = (await change_image(self._calls, task)).images
@@ -365,7 +376,7 @@ class Acquisition:
                         text = f"{why}; {error.message}" if why else error.message
                         raise Refused(text, hint=from_store_hint(name, self._spec.id)) from None
                 else:
-                    return await self._promoted(name, volume, hosts, behind=bool(how) and not complete)
+                    return await self._promoted(name, volume, hosts, behind=behind)
         if source == LEFT and volume:
             lost = (
                 f"the newest data of {display_name(name)} "
@@ -448,6 +459,10 @@ class Acquisition:
         self._world.emit(
             EventKind.VOLUME_BEHIND, self._spec.id, text, id=kept, unsaved_bytes=before.unsaved_bytes
         )
+
+
+def _resumes(volume: Volume, source: str) -> bool:
+    return volume.asleep or bool(volume.slept and source == LEFT) or seal_of(source) in volume.slept
 
 
 def _holding(volume: Volume | None) -> object:

@@ -90,6 +90,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     `spare`: the disk uploaded last. Its host caches it for the next start, while there is free space.
     `unsaved_bytes`: the approximate amount not yet uploaded at the last report.
     `came_from`: the site that its VM migrated from, until the store has the data, if `durability` asks.
+    `generation_share`: see `volumes.generation_ids`.
     `seals`: those of its checkpoints, oldest first. They stay here when its disk goes to the trash.
     `uncopied`: the seals that no other host has taken yet. A memory volume lists the seal that it belongs to.
     `held_seals`: the seals that its disk had at the last report, whichever volume they belong to.
@@ -160,6 +161,7 @@ class Volume(msgspec.Struct, frozen=True, omit_defaults=True):
     cargo: Cargo | None = None
     exchanged_with: str = ""
     boot: BootSettings | None = None
+    generation_share: str = ""
 
     @property
     def image(self) -> str:
@@ -439,6 +441,10 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         check_not_given(self.name, self.handover)
         return replace(self, handover=None) if self.handover else self
 
+    def rewound(self) -> Lineage:
+        """Record that the volume may go back in time, so that its VM gets a new generation ID."""
+        return self.with_current(generation_share="")
+
     def fork(
         self, why: Why, source: str = "", undo: str = "", unless: str = "", held: Container[str] = ()
     ) -> Lineage:
@@ -454,6 +460,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         kept = ("disk", "former", "hosts", "partial", "removed", "unsaved_bytes", "held_seals")
         fields = {field: getattr(volume, field) for field in kept if volume.hosts or volume.removed}
         lineage = self.add(after_volume_event(volume.state, "set aside"), why=why, undo=undo, **fields)
+        lineage = lineage.rewound()
         if not source:
             return lineage
         lineage = lineage._with_twin(held)
@@ -480,7 +487,7 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         moved, size_bytes = replace(self.seals[seal], pending=False), self.current.unsaved_bytes
         why, undo = self.current.trashed_as or (why, undo)
         lineage = self.with_seals(lambda it: None if it.id == seal else it).with_current(trashed_as=None)
-        return lineage.add(
+        return lineage.rewound().add(
             VolumeState.ASIDE, why=why, undo=undo, snapshot=seal, seals=(moved,), unsaved_bytes=size_bytes
         )
 
@@ -540,13 +547,13 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def without_version(self) -> Lineage:
         """Invalidate cached copies before the image changes, so that none is used during a store outage."""
-        return self.put(replace(self.current, version=0, spare="")) if self.current else self
+        return self.put(replace(self.current, version=0, spare="")).rewound() if self.current else self
 
     def retire(
         self, why: Why, undo: str = "", held: Container[str] = (), boot: BootSettings | None = None
     ) -> Lineage:
         """Move the volume and its versions to the trash, which frees the name. No VM may be using it."""
-        if (volume := self.current) is None:
+        if (volume := self.rewound().current) is None:
             return self
         if volume.fresh:
             volume = volume.off_hosts("revert")

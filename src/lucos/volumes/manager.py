@@ -147,7 +147,7 @@ class VolumeManager(Actor):
         self._undoable: set[str] = set()  # volumes whose local trash may be purged for space
         self._failed: dict[str, str] = {}
         self._asking: list[tuple[str, CheckVolumes]] = []
-        self._polling = self._stopped = self._emptying = False
+        self._polling = self._stopped = self._emptying = self._all_upgraded = False
         self._drive = DriveMeasured({})
         self._poll_s = inf
         self._timer: Timer | None = None
@@ -296,9 +296,12 @@ class VolumeManager(Actor):
                     lambda _, how: self.world.send(sender, UnderWay(request.call_id, how)),
                 )
                 action.slept = opening.slept
+                self._all_upgraded = self._all_upgraded or await all_upgraded(self._calls)
                 if request.memory:
                     volumes = await opening.open_memory(request.memory, new=not sources)
                 volumes |= await opening.open(sources)
+                if not self._all_upgraded:  # 0.4.0 cannot restore memory that has a generation ID
+                    volumes = {name: replace(it, generation_share="") for name, it in volumes.items()}
                 action.givers = {it: volumes[it].source for it in sources if volumes[it].source}
             else:
                 for name in sources:

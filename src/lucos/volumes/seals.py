@@ -265,9 +265,9 @@ async def promote_replica(
     def reserve(now: Lineage) -> Lineage:
         if now.current != volume or now.busy:
             raise Refused(f"{display_name(name)} has changed meanwhile", hint="try again")
-        return now.with_heir().with_current(
-            undo="" if any(map(volume.has_stale_copy, volume.slept)) else undo
-        )
+        if any(map(volume.has_stale_copy, volume.slept)):
+            return now.with_heir().with_current(undo="")
+        return (now.rewound() if behind else now).with_heir().with_current(undo=undo)
 
     reserved = (await change(calls, name, reserve)).current
     assert reserved

@@ -8,6 +8,7 @@ import socket
 from collections import Counter
 from contextlib import suppress
 from functools import partial
+from unittest import mock
 from uuid import uuid4
 
 import pytest
@@ -157,13 +158,17 @@ def test_the_memory_crosses_through_an_outage(play):
 
 def test_a_paused_guest_crosses_there_and_back_without_running(play):
     async def scenario(cells, client):
-        spec = await client.boot("blocks")
+        with mock.patch(
+            "lucos.hypervisors.disk_client.generation_id_of", return_value=(generation_id := str(uuid4()))
+        ):
+            spec = await client.boot("blocks")
         await cells.guest_up()
         await client.done(Pause(VM, "h1"), "h1")
         for source, target in OTHER.items():
             await cells.transfer(spec, source, target)
             await cells.decide(target, target)
-            assert (await client.sample(target))[VM].state is VmState.PAUSED
+            sample = (await client.sample(target))[VM]
+            assert (sample.state, sample.spec.generation_id) == (VmState.PAUSED, generation_id)
         await client.done(Unpause(VM, "h1"), "h1")
         await cells.more_flushes()
 

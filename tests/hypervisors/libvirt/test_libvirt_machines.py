@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from pathlib import Path
 from string import Template
 
@@ -15,7 +16,9 @@ from test_libvirt import LibvirtDriver, Play, play, runner  # noqa: F401
 from lucos.actors.ports import RunCommand
 from lucos.hostnet.taps import lan_bridge
 from lucos.hypervisors.conformance import BOARD, VM, Client
-from lucos.model import DataDisk, Kill, Migrate, Resume, Suspend, VmSpec
+from lucos.hypervisors.libvirt.connection import libvirt
+from lucos.hypervisors.libvirt.xml import domain
+from lucos.model import DataDisk, Kill, Migrate, Resume, Suspend, VmSpec, VmState
 from lucos.model.ve.network import LanLink
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow]
@@ -90,5 +93,23 @@ def test_a_guest_sees_its_board_its_socket_and_the_queues_of_its_nic(play: Play)
             assert (await client.ran("ls /sys/class/net/eth0/queues | grep -c rx")).out == b"2\n"
         finally:
             host.run("ip", "link", "del", lan_bridge("office"))
+
+    play(scenario)
+
+
+def test_a_guest_of_an_earlier_release_is_woken(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(domain, "_DOMAIN", re.sub("<pm>.*</pm>", "", domain._DOMAIN))
+
+    async def scenario(driver: LibvirtDriver) -> None:
+        client = Client(driver)
+        await client.boot()
+        await machine_of(client)
+        await client.ran("setsid sh -c 'sleep 2; echo mem >/sys/power/state; echo woken' >/dev/ttyS0 2>&1 &")
+        asleep = await driver.adapters["h1"]._call(VM, lambda d: d.find(VM))
+        await driver.console_shows(lambda: asleep.state()[0] == libvirt().VIR_DOMAIN_PMSUSPENDED, "its sleep")
+        sample = (await client.sample())[VM]
+        assert (sample.state, sample.trouble) == (VmState.RUNNING, "")
+        await driver.console_shows(lambda: "woken" in driver.console(), "its next line")
+        assert {it.change for it in driver.changes["h1"][1:]} <= {"resumed"}
 
     play(scenario)

@@ -55,6 +55,7 @@ GOLDEN = """\
   <on_poweroff>destroy</on_poweroff>
   <on_reboot>restart</on_reboot>
   <on_crash>destroy</on_crash>
+  <pm><suspend-to-mem enabled='no'/><suspend-to-disk enabled='no'/></pm>
   <devices>
     <disk type='network' device='disk'>
       <driver name='qemu' type='raw' cache='none' discard='unmap' error_policy='stop' rerror_policy='stop'\

@@ -30,6 +30,7 @@ class Move(msgspec.Struct, frozen=True, omit_defaults=True):
     owner: Owner | None = None
     applied: bool = False
     state: VmState = VmState.RUNNING
+    generation_id: str = ""
 
     @property
     def is_cold(self) -> bool:

@@ -261,6 +261,7 @@ class Process:
             case "disk-failed":
                 self.disk_failed = True
             case "reset":
+                self.reboots = False
                 self._tell(self, "rebooted", "")
             case "off" if self.reboots:
                 self.reboots = False

@@ -145,7 +145,7 @@ class Adapter(ABC, Generic[M]):
         self.savings = Writeback(self._call, self.disks)
         self.unsaved = self.savings.unsaved
         self._pauses = DiskPauses(config.node, config.disks_dir)
-        self._power = PowerControl(self._call, self._ask, self.disks, self._trouble)
+        self._power = PowerControl(self._call, self._ask, self._agents, self.disks, self._trouble)
         self._monitor = ProgressMonitor(self._call, self.disks, self._power, self._migrations)
         self._commands = Commands(self._agents, self._lacks_agent, self._work_on)
         self._spec_changes = SpecChanges(self._call, self._ask, self.disks)

@@ -44,6 +44,8 @@ _FROM_BOOT = (
     "cpu_max",
     "memory_max_mib",
     "uuid",
+    "generation_id",
+    "enroll_2023_cas",
     "devices",
 )
 

@@ -9,7 +9,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from lucos.common.errors import InputError, OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.actors.ports import AGENT_PORT
+from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.hypervisors.common.guest.agent import SYNC_S, Guests, NoAgent, NoAnswer, Rejected
 from lucos.hypervisors.common.machines import ENDS, Call, Machines
 from lucos.hypervisors.disk_client import Disks
 from lucos.hypervisors.timeouts import Step, power_cut, shutting_down
@@ -23,6 +25,7 @@ _SECOND_RESET_S = 3.0
 _GUEST_S = 5.0  # for a guest to accept `poweroff`, before its ACPI button is pressed
 # A guest misses its button until a program listens to it. A system that shuts down ignores further presses.
 PRESS_S = 10.0
+_REJECTION_S = 1  # an agent answers `guest-shutdown` only if it fails
 
 
 @dataclass
@@ -38,24 +41,27 @@ class _Wait:
     reboot: bool = False
     over: asyncio.Event = field(default_factory=asyncio.Event)
     cut: bool = False
+    agent_asked: bool = False
 
 
 class PowerControl:
     """Stops and reboots the VMs of one host.
 
-    `ask` sends a command to a guest. `trouble` says why a guest seems stuck. That diagnosis shortens no
-    timeout, because the user may have repaired the guest since.
+    `ask` sends a command to the mini guest. `trouble` says why a guest seems stuck. That diagnosis shortens
+    no timeout, because the user may have repaired the guest since.
     """
 
     def __init__(
         self,
         call: Call,
         ask: Callable[[str, str, float], Awaitable[str]],
+        agents: Guests,
         disks: Disks,
         trouble: Callable[[str], str],
     ) -> None:
         self._call = call
         self._ask = ask
+        self._agents = agents
         self._disks = disks
         self._trouble = trouble
         self._threads = ThreadPoolExecutor(_THREADS, "hypervisor-ending")
@@ -75,6 +81,8 @@ class PowerControl:
         """Wake the caller that waits for this VM to end or reboot. `change` is from `DomainChanged`."""
         if (wait := self._waiting.get(vm)) and (change in ENDS or (change == "rebooted" and wait.reboot)):
             wait.over.set()
+        elif wait and change == "rebooted":
+            wait.agent_asked = False
 
     def step(self, vm: str) -> Step | None:
         """The progress of the VM's shutdown or reboot."""
@@ -119,7 +127,7 @@ class PowerControl:
             machines.reboot(vm, hard=hard)
 
         timeout_s = (await self._call(vm, lambda d: d.spec_of(vm))).shutdown_timeout_s
-        if not await self._press(vm, press, _Wait(_now_s() + timeout_s, "giving up", reboot=True), once=hard):
+        if not await self._press(vm, press, _Wait(_now_s() + timeout_s, "giving up", reboot=True), hard=hard):
             hint = f"luc reset {vm} restarts it without a shutdown"
             raise OperationFailed(f"{vm} has not shut down within {timeout_s:g} s", hint=hint)
         await self._call(vm, lambda d: d.state(vm))  # it may have ended instead
@@ -135,7 +143,7 @@ class PowerControl:
         vm = spec.id
         wait = _Wait(_now_s() + timeout_s, "giving up" if keeps_power else "its power is cut")
         with suppress(UnknownObject):  # it ended at the last moment
-            if await self._press(vm, lambda d: d.press_power_button(vm), wait, poweroff=True):
+            if await self._press(vm, lambda d: d.press_power_button(vm), wait):
                 if not wait.cut:
                     return ""
                 note = power_cut(None)
@@ -149,26 +157,17 @@ class PowerControl:
         return ""
 
     async def _press(
-        self,
-        vm: str,
-        press: Callable[[Machines], None],
-        wait: _Wait,
-        *,
-        once: bool = False,
-        poweroff: bool = False,
+        self, vm: str, press: Callable[[Machines], None], wait: _Wait, *, hard: bool = False
     ) -> bool:
-        """Call `press`, and return whether the wait finished before its deadline.
-
-        With `poweroff`, first try that command on the guest's port.
-        """
+        """Ask the guest, or else call `press`. Return whether the wait finished before its deadline."""
         wait = self._waiting.setdefault(vm, wait)  # a reset shares the wait of a pending reboot
         try:
-            if not (poweroff and await self._accepts_poweroff(vm)):
+            if hard or not await self._ask_guest(vm, wait, poweroff=not wait.reboot):
                 await self._call(vm, press)
             while (left_s := wait.until_s - _now_s()) > 0:
                 with suppress(TimeoutError):
                     return await asyncio.wait_for(wait.over.wait(), min(left_s, PRESS_S))
-                if not once and left_s > PRESS_S:
+                if not hard and left_s > PRESS_S and not await self._ask_guest(vm, wait):
                     # An earlier press may suffice. `UnknownObject` propagates, as the stop event may be lost.
                     with suppress(OperationFailed, Refused, Unreachable):
                         await self._call(vm, press)
@@ -176,11 +175,26 @@ class PowerControl:
         finally:
             self._waiting.pop(vm, None)
 
-    async def _accepts_poweroff(self, vm: str) -> bool:
-        try:
-            await self._ask(vm, "poweroff", _GUEST_S)
-        except (Unreachable, InputError):
-            return False
+    async def _ask_guest(self, vm: str, wait: _Wait, *, poweroff: bool = False) -> bool:
+        """Whether the button is not needed now. With `poweroff`, a guest without an agent may be mini."""
+        with suppress(LucError):
+            if not wait.agent_asked and await self._agents.open_port(vm) == AGENT_PORT:
+                return await self._ask_agent(vm, wait)
+            if poweroff:
+                await self._ask(vm, "poweroff", _GUEST_S)
+                return True
+        return wait.over.is_set()
+
+    async def _ask_agent(self, vm: str, wait: _Wait) -> bool:
+        # This raises for a hung agent, which would carry out a queued shutdown whenever it recovers.
+        with suppress(Rejected):
+            if await self._agents.ask(vm, "guest-fsfreeze-status", timeout_s=SYNC_S) == "frozen":
+                await self._agents.ask(vm, "guest-fsfreeze-thaw")
+        if not wait.over.is_set():
+            wait.agent_asked = True
+            with suppress(NoAgent, NoAnswer, Refused):  # it may be shutting down already
+                mode = "reboot" if wait.reboot else "powerdown"
+                await self._agents.ask(vm, "guest-shutdown", {"mode": mode}, _REJECTION_S)
         return True
 
 

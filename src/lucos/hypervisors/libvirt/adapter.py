@@ -52,6 +52,7 @@ _STARTED, _SUSPENDED, _RESUMED, _STOPPED, _CRASHED = 2, 3, 4, 5, 8
 _CHANGES: dict[tuple[int, int | None], str] = {
     (_STARTED, 1): "incoming",
     (_STARTED, 2): "",  # from disk: "resumed" follows when it runs
+    (_STARTED, 4): "resumed",  # woken from S3
     (_STARTED, None): "started",
     (_SUSPENDED, 1): "",  # stopped for the switch of a migration
     (_SUSPENDED, None): "paused",

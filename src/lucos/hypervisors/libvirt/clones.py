@@ -25,7 +25,7 @@ from lucos.hypervisors.disk_client import Disks, Volumes
 from lucos.hypervisors.libvirt.domains import Call, Domains
 from lucos.hypervisors.libvirt.xml.board import with_board
 from lucos.hypervisors.libvirt.xml.domain import domain_xml, spec_of_domain, uuid_of_domain
-from lucos.hypervisors.libvirt.xml.saved_memory import description, redescribe
+from lucos.hypervisors.libvirt.xml.saved_memory import description, next_generation_id, redescribe
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.hypervisors.ssh_host_keys import host_key
 from lucos.model import Interface, VmSpec
@@ -110,6 +110,7 @@ def _resume(
             raise Refused(f"the image {spec.image} asks for a TPM, which a clone cannot have")
         _, spec = disks.equip(volumes, spec, image, seed_files(spec))
         machine = {field: getattr(template, field) for field in ("cpu_model", "machine", "hardware")}
+        machine["generation_id"] = next_generation_id(template, spec) or msgspec.UNSET
         spec = msgspec.structs.replace(spec, **machine)
         try:
             redescribe(memory, clone_xml(xml, spec, disk, settings.console_dir / f"{spec.id}.log"))
@@ -131,7 +132,7 @@ def clone_xml(saved: str, spec: VmSpec, uuid: str, console_log: Path) -> str:
             old.text, old.attrib, old[:] = new.text, new.attrib, new
     for log in domain.iterfind("devices/console/log"):
         log.set("file", str(console_log))
-    return with_board(ElementTree.tostring(domain, encoding="unicode"), spec.uuid)
+    return with_board(ElementTree.tostring(domain, encoding="unicode"), spec.uuid, spec.generation_id or "")
 
 
 def clone_script(template: VmSpec, spec: VmSpec) -> str:

@@ -19,7 +19,9 @@ import msgspec
 
 from lucos.actors.crossing import held_error
 from lucos.actors.ports import Perform, VmSample
+from lucos.common.atomic_files import write_durably
 from lucos.common.errors import AlreadyExists, ErrorKind, InputError, Refused, UnknownObject
+from lucos.disks.guest.nvram import places
 from lucos.disks.migration.tunnel import Way
 from lucos.hypervisors.common.counters import kernel_mib
 from lucos.hypervisors.common.ledger import Left
@@ -48,6 +50,7 @@ from lucos.hypervisors.libvirt.xml.saved_memory import renew, snapshot_xml
 from lucos.hypervisors.settings import HypervisorSettings, uri_of_running
 from lucos.hypervisors.timeouts import MigrationProgress
 from lucos.hypervisors.watchdog import LIBVIRT
+from lucos.images.uefi import with_2023_cas
 from lucos.model import (
     Adopted,
     Platform,
@@ -55,8 +58,8 @@ from lucos.model import (
     VmState,
 )
 
-# Pause reasons of a failed disk: 5, or 0 (unknown) if it fails again at once. 1 is a user, 2 a migration.
-_PAUSED_BY_DISK = (0, 5)
+# libvirt's state and reason after a disk error. The reason is 0 (unknown) if the disk fails again at once.
+_PAUSED_BY_DISK = ((3, 0), (3, 5))
 _STREAMS_MAX = 4
 _STREAMS_SINCE_QEMU = 9
 """An older source can crash if a stream fails early, and QEMU 9.2.0 misreads its streams."""
@@ -188,8 +191,12 @@ class Domains(Machines):
         cores = accel != "kvm" or self._offers_cores
         if machine := self._holds.machines.get(spec.id):
             spec, cores = msgspec.structs.replace(spec, cpu_model=machine.cpu_model, vendor=""), True
+            spec = msgspec.structs.replace(spec, generation_id=machine.generation_id or msgspec.UNSET)
         elif self.awaits(spec.id):  # the agent is stopping
             raise held_error(spec.id)
+        elif spec.enroll_2023_cas and spec.hardware.firmware == "secure-boot":
+            variables = self._settings.seen_from_here(str(places(uuid)["secure-boot"]))
+            write_durably(variables, with_2023_cas(variables.read_bytes()))
         xml = domain_xml(spec, uuid, accel, log, self._settings.disks_socket, cores=cores)
         try:
             if machine:
@@ -253,7 +260,11 @@ class Domains(Machines):
         self.find(vm).suspend()
 
     def unpause(self, vm: str) -> None:
-        self.find(vm).resume()
+        domain = self.find(vm)
+        if domain.state()[0] == self._lv.VIR_DOMAIN_PMSUSPENDED:
+            domain.pMWakeup()
+        else:
+            domain.resume()
 
     def _has_pvscsi(self, vm: str) -> bool:
         return self.spec_of(vm).hardware.disk_bus == "pvscsi"
@@ -432,11 +443,16 @@ class Domains(Machines):
                 set_aside_mib -= self._others.on_huge_pages_mib(domain) if spec.adopted else 0.0
         for domain, statistics in self._raw.domainListGetStats(awake, wanted, flags) if awake else ():
             spec = self.specs.of(domain)
-            state, incoming = state_of(statistics.get("state.state", 0), statistics.get("state.reason", 0))
+            status = statistics.get("state.state", 0), statistics.get("state.reason", 0)
+            state, incoming = state_of(*status)
             if spec is None or state is None or (incoming and spec.id in asleep):
                 continue  # not described yet, or still being restored from disk
-            by_disk = statistics.get("state.reason") in _PAUSED_BY_DISK and not spec.adopted
-            if failed := state is VmState.PAUSED and by_disk and not self._holds.forbids_resume(spec.id):
+            may_resume = not (spec.adopted or self._holds.forbids_resume(spec.id))
+            if status[0] == lv.VIR_DOMAIN_PMSUSPENDED and may_resume and spec.id not in stopped:
+                with suppress(lv.libvirtError):  # earlier releases offered S3 to guests
+                    domain.pMWakeup()
+                    state = VmState.RUNNING
+            if failed := status in _PAUSED_BY_DISK and may_resume:
                 # The disk was full or unreachable. Retry: QEMU pauses the guest again if it still is.
                 with suppress(self._lv.libvirtError):
                     _retry(domain)

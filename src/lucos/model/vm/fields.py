@@ -174,6 +174,18 @@ SETTINGS = (
         since="0.5.0",
     ),
     Setting("nic_slots", Changes.RESTART, Owners.ANY, since="0.5.0"),
+    Setting(
+        "enroll_2023_cas",
+        Changes.RESTART,
+        Owners.ANY,
+        bool,
+        Option(
+            "Add Microsoft's CAs of 2023 to older secure boot keys. Suspend BitLocker first.",
+            shown=("CAs of 2023", "enrolled at each start"),
+        ),
+        since="0.5.0",
+    ),
+    Setting("generation_id", Changes.ELSEWHERE, Owners.NONE),
 )
 VM_FIELDS = {row.name: row.changes for row in SETTINGS if row.record is VmSpec}
 FILE_KEYS = {row.name: row for row in SETTINGS if row.record is VmSpec and row.kind}

@@ -22,6 +22,7 @@ from lucos.model.vm.volume import TRASH_SUFFIX, seal_of, sealed
 from lucos.simulator.cells import SimulatedCell
 from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.invariants.ves import Fail
+from lucos.volumes.generation_ids import ZERO_SHARE
 from lucos.volumes.lineage import Lineage, Volume
 from lucos.volumes.records import VOLUMES
 
@@ -32,7 +33,7 @@ class VolumeInvariants:
     """Checks after each event that changes a disk, an image, a volume's record, or where VMs run.
 
     9. Flushed data is in its volume, in the trash, deleted by its owner, or on permanently lost hosts. No VM
-    continues without that data, unless its VE file or a command allows it.
+    continues without that data, unless its VE file or a command allows it. Then its generation ID changes.
     10. A volume has one writer. So no VM runs twice, and no data disk has two VMs.
     Part of 9: a sealed checkpoint has two copies when it is recorded, if another host accepts replicas.
     It keeps one until its hosts are lost.
@@ -57,6 +58,7 @@ class VolumeInvariants:
         self.crowded = False
         """Free space has been low, so the data for `luc trash restore ve` may have been deleted."""
         self._began_s: dict[str, float] = {}
+        self._shares: dict[str, str] = {}  # volume -> the generation share of its last writer
         self._owed: dict[int, str] = {}  # write -> its volume's name
         self._given_up: set[int] = set()
         self._deleted: set[str] = set()  # ids
@@ -121,6 +123,7 @@ class VolumeInvariants:
             self.latest,
             self.began,
             self._began_s,
+            self._shares,
             self._allowed,
             self._promised,
         )
@@ -227,6 +230,11 @@ class VolumeInvariants:
             self._fail(9, f"{place} is partly reverted")
         if missing and not (by_file or name in self._allowed):
             self._fail(9, f"{place} lacks the writes {sorted(missing)}")
+        volume = self.lineages[name].current if name in self.lineages else None
+        share = volume.generation_share if volume else ""
+        if missing and share and share == self._shares.get(name) and not self.records_lost:
+            self._fail(9, f"{place} went back in time with the same generation ID")
+        self._shares[name] = share if share != ZERO_SHARE else ""
         if promised is not None and promised != writes and not disk.fresh:
             self._fail(9, f"{place} has the writes {sorted(writes)} instead of {sorted(promised)}")
         if missing and name in self._twice:

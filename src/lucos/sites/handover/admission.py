@@ -37,11 +37,13 @@ from lucos.environments.vefile.pending import pending_changes
 from lucos.model import Instance, Resources, VeState, VmSpec, VmState
 from lucos.model.vm.counted import shortage
 from lucos.model.vm.features import lacked_feature
+from lucos.registry.releases import all_upgraded
 from lucos.resources.messages import HOST, Snapshot, TakeSnapshot
 from lucos.resources.repair_problem import POLICY, holding
 from lucos.sites.handover import safeguards
 from lucos.sites.handover.messages import CHECK, Accepted, Offer
 from lucos.sites.handover.protocol import unfinished
+from lucos.volumes.generation_ids import generation_id_of
 from lucos.volumes.records import VOLUMES
 
 HOSTS_TRIED_MAX = 3
@@ -106,6 +108,7 @@ async def offer_for(agent: AgentComponents, request: MigrateToSite, peer: str) -
         by_user=bool(request.by),
         stopped=not instance.node,
         as_booted=is_pending,
+        generation_id=await _generation_id(agent, spec),
         disk_tags={it.name: known.tags for it in spec.disks if (known := await DISKS.get(agent, it.name))},
     )
     if not request.by:
@@ -120,6 +123,16 @@ async def _machine_of(agent: AgentComponents, vm: Instance) -> Machine:
     answer = await call(agent, HYPERVISOR, partial(DescribeVm, vm=vm.spec.id), ACTION_TIMEOUT_S)
     assert answer.machine
     return answer.machine
+
+
+async def _generation_id(agent: AgentComponents, spec: VmSpec) -> str:
+    lineages = [await VOLUMES.get(agent, f"{name}/") for name in volumes_of([spec])]
+    return generation_id_of(it.current.generation_share if it and it.current else "" for it in lineages)
+
+
+def lacks_generation_ids(site: str, vm: str) -> Refused:
+    why = f"a host of {site} runs release 0.4.0, which cannot keep the generation ID of {vm}"
+    return Refused(why, hint=f"run luc cluster upgrade in {site}")
 
 
 def arriving_spec(span: Span, offer: Offer) -> VmSpec:
@@ -190,6 +203,8 @@ async def hosts_for(agent: AgentComponents, peer: str, offer: Offer, *, dry_run:
     spec = arriving_spec(span, offer)
     if move := await MOVES.get(agent, spec.id):
         raise unfinished(move)
+    if offer.machine.generation_id and not await all_upgraded(agent):
+        raise lacks_generation_ids(here, spec.id)
     if offer.had is None and offer.backed_up and not await _is_backed_up(agent, spec):
         hint = f"in {here}, run luc backup target add, and luc backup schedule add for a tag's schedule"
         raise Refused(f"{peer} backs up {spec.id} on a schedule, and {here} would not", hint=hint)

@@ -35,7 +35,7 @@ from lucos.networks.messages import NETWORKS, Departed
 from lucos.registry.client import update
 from lucos.resources.messages import HANDOVER, HOST, Execute
 from lucos.sites.cargo import steps as cargo
-from lucos.sites.handover.admission import arriving_spec, leftovers_of
+from lucos.sites.handover.admission import arriving_spec, lacks_generation_ids, leftovers_of
 from lucos.sites.handover.messages import IS_OPEN, OFFER, TELL, Accepted, Decision, Inquiry, Offer
 from lucos.volumes.handover import Handover
 from lucos.volumes.lineage import Lineage
@@ -162,6 +162,8 @@ class SourceCell(AgentCell):
     async def offer(self, move: Move) -> None:
         await begin_move(self._agent, move.vm, self._offer.span_id, self._offer.revision, move.peer)
         self.accepted = await self._agent.sites.call(move.peer, OFFER, self._offer, Accepted, REQUEST_S)
+        if self._offer.machine.generation_id and self.accepted.lacks is None:
+            raise lacks_generation_ids(move.peer, move.vm)
 
     async def send(self, move: Move) -> None:
         self._on_start()

@@ -220,7 +220,15 @@ class SiteHandover(Controller):
 
     async def _admit(self, request: AdmitOffer) -> None:
         agent, offer = self._agent, request.offer
-        move = Move(offer.vm, offer.key, request.peer, agent.node, True, state=offer.state)
+        move = Move(
+            offer.vm,
+            offer.key,
+            request.peer,
+            agent.node,
+            True,
+            state=offer.state,
+            generation_id=offer.generation_id,
+        )
         async with self._lock(move.vm), AsyncExitStack() as quota:
             await quota.enter_async_context(await quota_for(agent, request.peer, offer))
             try:

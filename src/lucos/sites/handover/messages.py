@@ -13,7 +13,7 @@ from lucos.environments.messages import Managed
 from lucos.environments.records.moves import Move
 from lucos.model import VmState
 from lucos.model.names import VeName
-from lucos.model.safe_strings import VmId
+from lucos.model.safe_strings import Uuid, VmId
 from lucos.model.tags import Tags
 from lucos.model.ve.span import Home, Safeguard
 
@@ -32,6 +32,7 @@ class Offer(msgspec.Struct, frozen=True):
     `needs`: the safeguards that the target must provide. `home` is as in `MigrateToSite`.
     `had`: the VM's safeguards in the source, if a user will hear what the target lacks.
     `as_booted`: the VM runs with pending changes. `disk_tags`: by data disk; 0.4.0 sends none.
+    `generation_id`: that of its next start, or "" for a new one.
     """
 
     vm: VmId
@@ -52,6 +53,7 @@ class Offer(msgspec.Struct, frozen=True):
     stopped: bool = False
     as_booted: bool = False
     disk_tags: dict[str, Tags] = {}
+    generation_id: Uuid = ""
 
     @property
     def state(self) -> VmState:

@@ -147,7 +147,7 @@ def stop(
     ] = None,
     watch: Watch = False,
 ) -> None:
-    """Shut VMs down, as their power button would.
+    """Shut VMs down, by their guest agent or power button.
 
     Their disks stay on their hosts for luc start, unless the VE file says disk = "fresh".
     After ten minutes each disk gets a replica on another host.

@@ -49,6 +49,7 @@ def describe(domains: Domains, vm: str, platform: Platform) -> Machine:
         processor=platform.processor,
         addresses=addresses_of(xml),
         paused=paused,
+        generation_id=domains.spec_of(vm).generation_id or "",
     )
 
 

@@ -24,6 +24,7 @@ from lucos.common.errors import ErrorKind, LucError, Refused, UnknownObject
 from lucos.hypervisors.common.machines import Reading
 from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.hypervisors.libvirt.domains import Call, Domains
+from lucos.hypervisors.libvirt.guest.cd_prompt import answer_cd_prompt
 from lucos.hypervisors.libvirt.qemu_processes import Processes
 from lucos.hypervisors.libvirt.vnc import open_screen
 from lucos.hypervisors.settings import HypervisorSettings
@@ -238,6 +239,9 @@ class Watch:
             return self._log.stat().st_size
         return 0
 
+    def last_output(self) -> str:
+        return _readable(self._printed())
+
     def _printed(self) -> str:
         """The end of the serial output since the watch began."""
         if (size_bytes := self._log_bytes()) < self._offset:
@@ -268,10 +272,12 @@ class Boots:
         self._settings, self._call, self._publish, self._busy = settings, call, publish, busy
         self._thread = ThreadPoolExecutor(1, "hypervisor-boots")
         self._watches: dict[str, tuple[Watch, asyncio.Task[None]]] = {}
+        self._prompts: dict[str, asyncio.Task[None]] = {}
 
     def close(self) -> None:
-        for _, task in self._watches.values():
+        for vm, (_, task) in self._watches.items():
             task.cancel()
+            self._end_prompt(vm)
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     def marked(self, reading: Reading) -> Reading:
@@ -307,6 +313,19 @@ class Boots:
             self._thread.submit(self._watches[vm][0].rebooted)
         elif change in ("stopped", "crashed", "left", "suspended"):
             self._watches.pop(vm)[1].cancel()
+        if change in ("started", "rebooted"):
+            self._end_prompt(vm)
+            self._prompts[vm] = asyncio.create_task(self._answer_prompt(vm))
+        elif vm not in self._watches:
+            self._end_prompt(vm)
+
+    async def _answer_prompt(self, vm: str) -> None:
+        with suppress(LucError):
+            await answer_cd_prompt(vm, self._call, Watch(vm, self._settings, booting=True).last_output)
+
+    def _end_prompt(self, vm: str) -> None:
+        if task := self._prompts.pop(vm, None):
+            task.cancel()
 
     async def _keep(self, watch: Watch) -> None:
         while not watch.over:
@@ -326,3 +345,4 @@ class Boots:
             elif before and not watch.trouble:
                 self._publish(DomainChanged(watch.vm, "unstuck", f"it has recovered from: {before}"))
         del self._watches[watch.vm]
+        self._end_prompt(watch.vm)

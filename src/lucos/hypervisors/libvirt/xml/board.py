@@ -1,7 +1,8 @@
-"""The SMBIOS UUID in a domain's XML.
+"""The SMBIOS UUID and the VM generation ID in a domain's XML.
 
 By default a guest sees the domain's UUID, which names the disk and changes at each start. Debian's libvirt
 has no element for a separate UUID, so QEMU gets it as an argument.
+So does the generation ID, because libvirt draws a new `<genid>` whenever it loads saved memory.
 """
 
 from __future__ import annotations
@@ -14,8 +15,10 @@ _VALUE = "type=1,uuid="
 _ARGUMENTS = f"{{{_QEMU}}}commandline"
 
 
-def board_xml(uuid: str) -> str:
-    return f"<commandline xmlns='{_QEMU}'><arg value='-smbios'/><arg value='{_VALUE}{uuid}'/></commandline>"
+def board_xml(uuid: str, generation_id: str) -> str:
+    arguments = uuid and f"<arg value='-smbios'/><arg value='{_VALUE}{uuid}'/>"
+    arguments += generation_id and f"<arg value='-device'/><arg value='vmgenid,guid={generation_id}'/>"
+    return arguments and f"<commandline xmlns='{_QEMU}'>{arguments}</commandline>"
 
 
 def add_arguments(domain: ElementTree.Element, *values: str) -> None:
@@ -32,13 +35,13 @@ def board_of(xml: str) -> str:
     return next(named, domain.findtext("uuid", ""))
 
 
-def with_board(xml: str, uuid: str) -> str:
-    """The domain XML with this SMBIOS UUID. With "", the guest sees the domain's UUID."""
+def with_board(xml: str, uuid: str, generation_id: str = "") -> str:
+    """The domain XML with these IDs. Without `uuid`, the guest sees the domain's UUID."""
     domain = ElementTree.fromstring(xml)
     old = [argument.get("value", "") for argument in domain.iterfind(f"{_ARGUMENTS}/*")]
     domain[:] = [part for part in domain if part.tag != _ARGUMENTS]
-    if uuid:
-        domain.append(ElementTree.fromstring(board_xml(uuid)))
+    if board := board_xml(uuid, generation_id):
+        domain.append(ElementTree.fromstring(board))
     for option, value in pairwise(old):
         if option == "-global":
             add_arguments(domain, option, value)

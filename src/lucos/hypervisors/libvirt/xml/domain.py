@@ -80,6 +80,7 @@ _DOMAIN = """\
   <on_poweroff>destroy</on_poweroff>
   <on_reboot>restart</on_reboot>
   <on_crash>destroy</on_crash>
+  <pm><suspend-to-mem enabled='no'/><suspend-to-disk enabled='no'/></pm>
   <devices>
 {disks}{interface}    {controllers}
     <controller type='virtio-serial' index='0' ports='4'/>
@@ -159,7 +160,7 @@ def domain_xml(
         disks="".join(disks + cds),
         features="".join(features_xml(hardware, kvm=kvm)) + ("" if kvm else _TB_CACHE),
         console_log=quoteattr(str(console_log)),
-        board=spec.uuid and board_xml(spec.uuid),
+        board=board_xml(spec.uuid, spec.generation_id or ""),
         port=GUEST_PORT,
         interface="".join(nics),
         video_kib=8192 if spec.memory_mib >= _DESKTOP_MIB else 1024,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from struct import Struct
+from uuid import uuid4
 from xml.etree import ElementTree
 from xml.sax.saxutils import quoteattr
 
@@ -44,7 +45,7 @@ def redescribe(path: Path, xml: str) -> None:
 
 
 def renew(path: Path, uuid: str, spec: VmSpec) -> None:
-    """Give the VM in a saved memory file a new UUID and the data disks of `spec`.
+    """Give the VM in a saved memory file a new UUID, and the data disks and generation ID of `spec`.
 
     An earlier instance of the VM may still exist on another host, and their disks need different names. The
     guest keeps its SMBIOS UUID.
@@ -54,12 +55,19 @@ def renew(path: Path, uuid: str, spec: VmSpec) -> None:
     if generations.keys() != {disk.name for disk in was.disks}:
         raise Refused(f"{spec.id} had other data disks when its memory was saved", hint=f"luc stop {spec.ve}")
     names = {uuid_of_domain(xml): uuid} | {disk.life: generations[disk.name] for disk in was.disks}
-    board = board_of(xml)
+    board, generation_id = board_of(xml), next_generation_id(was, spec)
+    if was.generation_id:
+        names[was.generation_id] = generation_id
     if (was.id, was.constraints) != (spec.id, spec.constraints):
         xml = _renamed(xml, was.named_as(spec))
     for old, new in names.items():
         xml = xml.replace(old, new)
-    redescribe(path, with_board(xml, board))
+    redescribe(path, with_board(xml, board, generation_id))
+
+
+def next_generation_id(saved: VmSpec, spec: VmSpec) -> str:
+    """Saved memory needs the devices that it had: with a generation ID, or without."""
+    return (spec.generation_id or str(uuid4())) if saved.generation_id else ""
 
 
 def _renamed(xml: str, spec: VmSpec) -> str:
