@@ -1,6 +1,6 @@
 """Vjobs in a lab of real guests under two policies of the queue: `python -m benchmarks.queue [--plots DIR]`.
 
-Root only, about seven minutes on an idle machine. The same vjobs are submitted at once to 4 hosts, first
+Root only, about twelve minutes on an idle machine. The same vjobs are submitted at once to 4 hosts, first
 under `fcfs`, then under `consolidation`. As the data flows of the simulated experiment do
 (`benchmarks.sim.vjobs`), they do not use what they declare all the time. Nothing is asserted.
 """
