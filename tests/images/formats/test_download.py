@@ -176,7 +176,7 @@ def test_a_list_of_checksums_lies_beside_the_file(
     with pytest.raises(InputError, match=r"disk\.img: damaged or another release: its SHA256 is"):
         fetch(checksums="SHA256SUMS")
     assert left(tmp_path) == 0
-    with pytest.raises(InputError, match=r"SHA256SUMS: it has no SHA256 or SHA512 checksum of new\.img"):
+    with pytest.raises(InputError, match=r"SHA256SUMS: it has no checksum of new\.img, only of disk\.img"):
         fetch("/new.img", "SHA256SUMS")
 
 
@@ -187,10 +187,32 @@ def test_lists_of_checksums_are_read_as_they_are_published() -> None:
         f"{weak}  ./12/disk.img\r\n{weak[1:]}0  13/disk.img\r\n": weak,
         f"# disk.img: 1 bytes\nSHA256 (disk.img) = {weak}\nSHA512 (disk.img) = {strong}": strong.lower(),
         f"{weak}\n": weak,
-        f"{weak}  no-disk.img\n{'c' * 32}  disk.img\n": "",
+        f"{weak}  no-disk.img\n{'c' * 32}  disk.img\n": "c" * 32,
+        f"{weak}  12/disk.img\n{strong}  ./disk.img\n": weak,
+        f"SHA2-256(disk.img)= {weak}\nSHA3-512(disk.img)= {strong}\nMD5(disk.img)= {'c' * 32}": weak,
+        f"MD5= {'c' * 32}\nSHA2-256= {weak}": weak,
+        f"# BLAKE2B HASH\n{strong}  disk.img\n# SHA256 HASH\n{weak}  disk.img": weak,
+        f"Algorithm  Hash  Path\nSHA256  {weak.upper()}  C:\\build\\disk.img": weak,
+        f"SHA256 hash of disk.img:\n{weak}\nCertUtil: -hashfile command completed successfully.": weak,
+        f"other.img: {strong}\ndisk.img: {weak}": weak,
+        f"{weak}  -": weak,
     }
     for text, checksum in lists.items():
-        assert find_checksum(text, "/images/12/disk.img") == checksum
+        assert find_checksum(text, "/images/12/disk.img", "/lists/SUMS") == checksum
+    assert find_checksum(f"{weak}  a.img\n{strong}  x/a.img", "/x/a.img", "/x/SUMS") == weak
+    assert find_checksum(f"{weak}  os-build4.img", "/os-latest.img", "/os-latest.img.sha256") == weak
+    with pytest.raises(InputError, match="2 checksums that may be"):
+        find_checksum(f"{weak}  x/a.img\n{'0' * 64}  y/a.img", "/a.img", "/SUMS")
+
+
+@pytest.mark.parametrize(("prefix", "algorithm"), [("", "md5"), ("", "sha1"), ("SHA256: ", "sha256")])
+def test_a_pasted_checksum_verifies_the_image(fetch, prefix, algorithm):
+    typed = prefix + hashlib.new(algorithm, DATA).hexdigest()
+    assert fetch(checksums=typed) == DATA
+    with pytest.raises(InputError, match="damaged or another release"):
+        fetch(checksums=prefix + hashlib.new(algorithm).hexdigest())
+    with pytest.raises(InputError, match="is no known checksum"):
+        fetch(checksums=typed[:-1])
 
 
 def test_what_is_wrong_with_an_address_is_said(web: Web, fetch: Callable[..., bytes], tmp_path: Path) -> None:

@@ -39,6 +39,12 @@ def test_an_ova_gives_its_disks_in_order(
         assert "identical" in qemu_img("compare", "-f", "raw", "-F", "raw", source, tmp_path / "copy")
 
 
+def test_a_manifest_by_openssl_3_is_verified(ova_files: dict[str, bytes], tmp_path: Path) -> None:
+    manifest = {"vm.mf": b"SHA2-256(vm.ovf)= " + b"0" * 64}
+    with pytest.raises(InputError, match="manifest"):
+        open_disks(ova_of(tmp_path / "vm.ova", ova_files | manifest))
+
+
 def test_names_in_an_ova_are_meant_from_where_its_description_is(
     ova_files: dict[str, bytes], raw: Path, tmp_path: Path
 ) -> None:

@@ -16,7 +16,7 @@ from lucos.control.context import Context, Permission
 from lucos.control.image_worker import run_fetch, worker_slot
 from lucos.control.orders import with_progress
 from lucos.control.table import OwnerAccess, operation
-from lucos.images.formats.checksums import is_checksum
+from lucos.images.formats.checksums import typed_checksum
 from lucos.images.formats.download import is_address, name_in
 from lucos.model.image_source import BUILT_IN, SOURCE_NAME, ImageSource, ImageSources, image_of
 from lucos.sites.copies.images import only_pull
@@ -119,11 +119,12 @@ def _checked(request: requests.AddSource) -> ImageSource:
     hint = "give --checksums the https URL of a list such as SHA256SUMS, or the SHA-256 checksum itself"
     if not checksums:
         raise InputError(f"{name} needs a checksum", hint=hint)
-    if not is_checksum(checksums):
-        name_in(checksums)
-        _check_url(checksums := urljoin(url, checksums))
-        if not checksums.lower().startswith("https:"):
-            raise InputError(f"{checksums} is not encrypted, so it cannot verify an image", hint=hint)
+    if typed := typed_checksum(checksums):
+        return ImageSource(name, url, typed)
+    name_in(checksums)
+    _check_url(checksums := urljoin(url, checksums))
+    if not checksums.lower().startswith("https:"):
+        raise InputError(f"{checksums} is not encrypted, so it cannot verify an image", hint=hint)
     return ImageSource(name, url, checksums)
 
 

@@ -28,7 +28,7 @@ from lucos.actors.private import private_folder
 from lucos.common.errors import InputError, OperationFailed, Refused, Unreachable
 from lucos.common.texts import decoded, read_text, size_of
 from lucos.images.drive import unreserved_bytes
-from lucos.images.formats.checksums import compare, find_checksum, is_checksum
+from lucos.images.formats.checksums import compare, find_checksum, typed_checksum
 from lucos.images.formats.qemu import Progress
 from lucos.images.stores.outages import outage_attempts
 
@@ -74,18 +74,21 @@ def opened(place: str, folder: Path, progress: Progress, checksums: str = "") ->
 
 
 def checksum_of(place: str, checksums: str) -> str:
-    if is_checksum(checksums):
-        return checksums.lower()
-    remote = is_address(place)
-    if is_address(checksums) or (remote and not os.path.exists(checksums)):
+    if typed := typed_checksum(checksums):
+        return typed
+    if is_address(checksums) or (is_address(place) and not os.path.exists(checksums)):
         checksums = urljoin(place, checksums)
         text = _fetch_text(checksums)
     else:
         text = read_text(Path(checksums))
-    source = unquote(urlsplit(place).path) if remote else os.path.abspath(place)
-    if found := find_checksum(text, source):
-        return found
-    raise InputError(f"it has no SHA256 or SHA512 checksum of {name_in(place)}", file=checksums)
+    try:
+        return find_checksum(text, _path_in(place), _path_in(checksums))
+    except InputError as error:
+        raise InputError(error.message, file=checksums, hint="--checksums also takes the checksum") from None
+
+
+def _path_in(place: str) -> str:
+    return unquote(urlsplit(place).path) if is_address(place) else os.path.abspath(place)
 
 
 class _Source(NamedTuple):

@@ -28,7 +28,8 @@ DISKS_MAX = 256
 """The most disks that a VMware VM can have."""
 TEXT_BYTES_MAX = 16 * 1024 * 1024
 """Size limit of the OVF and of the manifest."""
-_CHECKSUM = re.compile(r"^[ \t]*(SHA1|SHA256|SHA512)[ \t]*\((.+)\)[ \t]*=[ \t]*([0-9a-fA-F]+)", re.MULTILINE)
+_CHECKSUM = re.compile(r"(?im)^[ \t]*SHA(?:2?-)?(1|256|512)[ \t]*\((.+)\)[ \t]*=[ \t]*([0-9a-f]+)")
+"""Unlike in `read_list`, a checksum of a wrong length counts: to skip it would skip the verification."""
 _OTHER_TAR = "if it has a disk, unpack it, and import the disk; a container's files cannot be imported"
 _BLOCK_BYTES = 4 * 1024 * 1024
 
@@ -123,7 +124,7 @@ def verify_beside(ovf: Path, progress: Progress) -> None:
 def _checksums(manifest: bytes) -> list[tuple[str, str, str]]:
     """Parse a manifest into (algorithm, file, checksum)."""
     lines = _CHECKSUM.findall(manifest.decode("utf-8-sig", errors="replace"))
-    return list(dict.fromkeys((algorithm, normpath(name), value.lower()) for algorithm, name, value in lines))
+    return list(dict.fromkeys((f"SHA{bits}", normpath(name), value.lower()) for bits, name, value in lines))
 
 
 def _verify(

@@ -9,6 +9,7 @@ from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from lucos.common.errors import InputError
+from lucos.images.formats.checksums import read_list
 
 HEAD_BYTES = 4096
 """How much of a file `refuse_known` needs."""
@@ -101,7 +102,6 @@ _BY_SUFFIX = {
 }
 """Kinds without a documented magic number."""
 _HTML = re.compile(rb"(\xef\xbb\xbf)?\s*(<\?xml[^>]*>\s*)?<(!doctype html|html|head|error>)", re.IGNORECASE)
-_CHECKSUMS = re.compile(r"^([0-9a-f]{32,128} [ *]\S|(SHA\d+|MD5) ?\()", re.MULTILINE)
 _CONTROL = re.compile(r"[\x00-\x08\x0e-\x1a\x1c-\x1f]")
 _RAW_NAME = re.compile(r".*\.(raw|img|dd)|(vm|base)-\d+-disk-\d+", re.IGNORECASE | re.DOTALL)
 
@@ -164,7 +164,7 @@ def refuse_text(head: bytes, size_bytes: int, named_raw: bool, file: str, hint: 
         return
     if named_raw and size_bytes >= TEXT_BYTES_MAX:
         return
-    if _CHECKSUMS.search(text):
+    if any(read_list(text)):
         hint = "import the disk that it lists, and pass the list with --checksums"
         raise InputError("it is a list of checksums, not a disk", file=file, hint=hint)
     raise MaybeRaw("it is text, not a disk", file=file, hint=hint)
