@@ -38,8 +38,6 @@ def ways_in(folder: Path, name: str, data: bytes) -> list[Path]:
         ("disk.raw", b"INFO: starting\r\n" * 32, "it is text"),
         ("SHA256SUMS", b"ab" * 32 + b"  disk.raw\n", "a list of checksums"),
         ("job.vbk", NOISE, "a backup of Veeam"),
-        ("mystery", NOISE, "unknown format"),
-        ("late", bytes(2**20) + NOISE, "unknown format"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
@@ -69,26 +67,32 @@ def test_a_container_is_named_as_such(name: str, files: list[str], tmp_path: Pat
             assert "containers cannot be imported" in caught.value.in_full
 
 
-@pytest.mark.parametrize(
-    "data", [b"text\n", gzip.compress(b"text\n"), gzip.compress(NOISE)], ids=["text", "packed", "noise"]
-)
+@pytest.mark.parametrize("data", [b"text\n", gzip.compress(b"text\n")], ids=["text", "packed"])
 def test_no_hint_leads_to_importing_a_tar_as_a_disk(data: bytes, tmp_path: Path) -> None:
     with pytest.raises(InputError) as caught:
         open_disks(ova_of(tmp_path / "files.tar", {"notes": data}))
     assert "--format raw" not in caught.value.in_full
 
 
+@pytest.mark.parametrize("data", [NOISE, bytes(2**20) + NOISE], ids=["encrypted", "late"])
+def test_a_raw_disk_without_a_signature_is_read_with_a_warning(data: bytes, tmp_path: Path) -> None:
+    for path in ways_in(tmp_path, "mystery", data):
+        (disk,) = open_disks(path)
+        assert disk.warning.startswith("mystery has no partition table")
+        assert [*disk.chunks(2**20, lambda *_: None)][-1][1] == NOISE
+
+
 def test_raw_disks_pass_by_evidence_name_or_option(tmp_path: Path) -> None:
     for name, data in (("data.img", NOISE), ("blank", bytes(8192)), ("mbr", bytes(510) + b"\x55\xaa")):
         for path in ways_in(tmp_path, name, data):
-            assert open_disks(path)[0].size_bytes == len(data)
+            assert [(it.size_bytes, it.warning) for it in open_disks(path)] == [(len(data), "")]
     path = tmp_path / "volume"
     for program in ("/sbin/mkfs.ext4", "/sbin/mkswap"):
         path.write_bytes(bytes(2**20))
         subprocess.run([program, path], check=True, capture_output=True)
-        assert open_disks(path)[0].format == "raw"
+        assert not open_disks(path)[0].warning
     path.write_bytes(NOISE)
-    assert open_disks(path, expect_raw=True)
+    assert not open_disks(path, expect_raw=True)[0].warning
     path.write_bytes(b"QEVM" + NOISE[4:])
     assert open_disks(path, "raw")
     with pytest.raises(InputError, match="saved by QEMU"):

@@ -36,10 +36,6 @@ _VMDK_TEXT = re.compile(rb"(\s*#[^\n]*\n)*\s*version=")
 _VMDK_PART = re.compile(rb"^[ \t]*(RW|RDONLY|NOACCESS)[ \t]", re.MULTILINE)
 
 
-class UnknownFormat(signatures.MaybeRaw):
-    """Nothing shows that the file is a raw disk."""
-
-
 class DiskFile:
     """A disk in a file: `format` is how the file keeps it, `size_bytes` what a guest sees."""
 
@@ -53,6 +49,7 @@ class DiskFile:
         """Temporary files that must stay open while the disk is read."""
         self.left_out: tuple[str, ...] = ()
         """What else a backup has."""
+        self.warning = ""
 
     def chunks(self, chunk_bytes: int, progress: Progress) -> Iterator[tuple[int, bytes]]:
         """(index, bytes) of all chunks with data in them, in order; the last one of the disk may be short.
@@ -132,8 +129,8 @@ def open_disks(
     `format` is one of `FORMATS`, or empty to detect it. `packed` counts the layers of compression removed so
     far. Raises `InputError` if the file is not a disk, is truncated or encrypted, or depends on other files.
 
-    A file of no known format is a raw disk only on evidence, by its `name` (default: that of `path`), or with
-    `expect_raw`, which says that a VM's description has a raw disk there.
+    A file of no known format is a raw disk. It gets a `warning` unless that shows in its content, in its
+    `name` (default: that of `path`), or in a VM's description (`expect_raw`).
     """
     name = name or path.name
     if format:
@@ -193,8 +190,7 @@ def open_disks(
         raise signatures.MaybeRaw(f"no {claimed} file, whatever its name says", file=str(path), hint=hint)
     disk = _raw(path, whole, file_bytes)
     if not expect_raw:
-        hint = "if it is a raw disk, pass --format raw to luc image import, or end its name in .raw"
-        _check_evidence(path, Member(name, 0, file_bytes), str(path), hint)
+        disk.warning = _raw_warning(path, Member(name, 0, file_bytes))
     return [disk]
 
 
@@ -220,15 +216,14 @@ def _only_disk(path: Path, progress: Progress) -> DiskFile:
     return disk
 
 
-def _check_evidence(path: Path, part: Member, title: str, hint: str) -> None:
+def _raw_warning(path: Path, part: Member) -> str:
     try:
         with path.open("rb") as file:
             found = signatures.has_evidence(file.fileno(), part.offset, part.size_bytes)
     except OSError as error:
-        raise InputError(f"cannot read: {error.strerror}", file=title) from None
-    if not found:
-        why = "unknown format: it has no partition table, file system or other signature of a disk"
-        raise UnknownFormat(why, file=title, hint=hint)
+        raise InputError(f"cannot read: {error.strerror}", file=str(path)) from None
+    why = "has no partition table, file system or other known signature"
+    return "" if found else f"{part.name} {why}; it is imported byte by byte, as a raw disk"
 
 
 def _unpacked(
@@ -309,7 +304,7 @@ def _inside(path: Path, archive: Node, member: Member, progress: Progress, packe
         signatures.refuse_text(head, member.size_bytes, named_raw, title, _RAW_IN_TAR)
         _check_sectors(title, member.size_bytes)
         if not named_raw and vhd.disk_bytes(end) is None:
-            _check_evidence(path, member, title, _RAW_IN_TAR)
+            disk.warning = _raw_warning(path, member)
     return [disk]
 
 

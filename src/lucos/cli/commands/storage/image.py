@@ -163,6 +163,8 @@ def import_(
         progress = held.enter_context(byte_bar(title))
         path = held.enter_context(opened(file, images.downloads_dir, progress, checksums))
         disks = open_disks(path, format, progress)
+        for warning in (disk.warning for disk in disks if disk.warning):
+            say(f"warning: {one_line(warning)}")
         for left in (disk.snapshots for disk in disks if disk.snapshots):
             say(f"its present state is read, without its snapshots: {one_line(', '.join(left))}")
         for left in (disk.left_out for disk in disks if disk.left_out):

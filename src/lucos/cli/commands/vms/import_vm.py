@@ -101,6 +101,7 @@ def import_(
     for image, read, source in zip(added, disks, sources, strict=False):
         print(one_line(f"imported {image.name}: {size(read.size_bytes)}, from {source}"))
         notes += [one_line(f"left out: snapshot {each} of {source}") for each in read.snapshots]
+        notes += [one_line(f"warning: {read.warning}")] if read.warning else []
     unused = "; its last lines name the settings that were not used" if machine.unused else ""
     print(*notes, f"wrote {target}{unused}", with_site(f"luc run {target} starts the VM"), sep="\n")
 
@@ -170,7 +171,7 @@ def _opened(machine: Machine, file: Path, files: dict[Path, _Format], progress: 
     from lucos.images.formats import open_disks
     from lucos.images.formats.ova import verify_beside
     from lucos.images.formats.probe import NeedsConverting
-    from lucos.images.formats.reader import UnknownFormat, open_backup
+    from lucos.images.formats.reader import open_backup
     from lucos.images.formats.vma import is_backup
 
     if is_backup(file):
@@ -183,7 +184,7 @@ def _opened(machine: Machine, file: Path, files: dict[Path, _Format], progress: 
             for path, format in files.items()
             for disk in open_disks(path, format.certain, progress, expect_raw=format.was_raw)
         ]
-    except (NeedsConverting, UnknownFormat) as error:
+    except NeedsConverting as error:
         if file not in files:
             error.hint += "; then name that with --disk NAME=FILE"
         raise
