@@ -59,6 +59,7 @@ def test_a_blade_is_found_by_its_uuid_and_needs_its_own_meter(monkeypatch):
             "Links": {"Chassis": [{"@odata.id": "/chassis"}]},
         },
         "/chassis": {"EnvironmentMetrics": {"@odata.id": "/meter"}},
+        "/redfish/v1/Chassis": {"Members": [{"@odata.id": "/chassis"}]},
         "/meter": {"PowerWatts": {"Reading": 180.5}},
     }
     reply_with(monkeypatch, lambda request: (200, "", json.dumps(tree[request.path_url]).encode()))
@@ -70,6 +71,33 @@ def test_a_blade_is_found_by_its_uuid_and_needs_its_own_meter(monkeypatch):
 
 
 @pytest.mark.parametrize(
+    ("meter", "watts"),
+    [
+        ({"PowerControl": [{"PowerConsumedWatts": 210}]}, 210),
+        ({"PowerControl": {"PowerConsumedWatts": "96"}}, 96),
+        ({"Oem": {"ts_fujitsu": {"ChassisPowerConsumption": {"CurrentPowerConsumptionW": 120}}}}, 120),
+        *(({"PowerControl": [{"PowerConsumedWatts": it}]}, None) for it in ("N/A", None, 0, 65535, True)),
+    ],
+)
+def test_the_meter_is_on_a_board_that_the_system_does_not_name(monkeypatch, meter, watts):
+    def board(system, power):
+        return {"Links": {"ComputerSystems": [{"@odata.id": system}]}, "Power": {"@odata.id": power}}
+
+    tree = {
+        "/own": {"Links": {"Chassis": [{"@odata.id": "/case"}]}},
+        "/redfish/v1/Chassis": {"Members": [{"@odata.id": it} for it in ("/case", "/other", "/board")]},
+        "/case": {"Power": {"@odata.id": "/missing"}},
+        "/other": board("/neighbour", "/other/power"),
+        "/other/power": {"PowerControl": [{"PowerConsumedWatts": 500}]},
+        "/board": board("/own/", "/board/power"),
+        "/board/power": meter,
+    }
+    replies = {path: (200, "", json.dumps(document).encode()) for path, document in tree.items()}
+    reply_with(monkeypatch, lambda request: replies.get(request.path_url, (404, "", b"<html>")))
+    assert redfish.watts(replace(BMC, system="/own")) == watts
+
+
+@pytest.mark.parametrize(
     ("reply", "error", "words"),
     [
         ((200, "", b"<html>calvin"), Unreachable, "not Redfish"),
@@ -77,6 +105,7 @@ def test_a_blade_is_found_by_its_uuid_and_needs_its_own_meter(monkeypatch):
         ((200, "", b'{"Id": "1", "PowerState": "calvin"}'), Unreachable, "no power state"),
         ((302, "https://elsewhere/1", b""), Unreachable, "not Redfish"),
         ((403, "", b'{"error": {"message": "calvin"}}'), Refused, "Operator role"),
+        ((403, "", b'{"error": {"code": "Base.1.0.OemLicenseNotPassed"}}'), Refused, "needs a licence"),
         ((429, "", b"calvin"), Unreachable, "HTTP 429"),
     ],
 )

@@ -9,7 +9,7 @@ import logging
 import ssl
 import threading
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -26,11 +26,18 @@ from lucos.power.bmc.records import Bmc, Probe, same_machine
 
 SYSTEMS_MAX = 32
 _SYSTEMS = "/redfish/v1/Systems"
+_CHASSIS = "/redfish/v1/Chassis"
 _LINK = "@odata.id"
 _METERS = {
-    "Power": ("PowerControl", 0, "PowerConsumedWatts"),
-    "EnvironmentMetrics": ("PowerWatts", "Reading"),
+    "Power": (
+        ("PowerControl", 0, "PowerConsumedWatts"),
+        ("PowerControl", "PowerConsumedWatts"),
+        ("Oem", "ts_fujitsu", "ChassisPowerConsumption", "CurrentPowerConsumptionW"),
+    ),
+    "EnvironmentMetrics": (("PowerWatts", "Reading"),),
 }
+"""Not `PowerInputWatts` of the power supplies, where some iDRACs report the rating."""
+_NO_READING_W = 0xFFFF
 
 TIMEOUT_S = 20.0
 REPLY_BYTES_MAX = 1 << 20
@@ -76,16 +83,36 @@ def switch_on(bmc: Bmc) -> None:
 def watts(bmc: Bmc) -> float | None:
     """Reads the documents directly, as sushy has no fields for power meters."""
     with _session(bmc) as session:
-        path = _text(session.get(bmc.system).json(), "Links", "Chassis", 0, _LINK)
-        chassis = session.get(path).json() if path else None
-        if _at(chassis, "Links", "ComputerSystems", 1):
-            return None  # the meter of an enclosure includes other hosts
-        for resource, keys in _METERS.items():
-            if meter := _text(chassis, resource, _LINK):
-                reading = _at(session.get(meter).json(), *keys)
-                if isinstance(reading, int | float) and reading > 0:
-                    return float(reading)
+        for chassis in _own_chassis(session, bmc.system):
+            for resource, places in _METERS.items():
+                meter = _optional(session, _text(chassis, resource, _LINK))
+                for keys in places:
+                    with suppress(ValueError):
+                        if 0 < (reading := float(str(_at(meter, *keys)))) < _NO_READING_W:
+                            return reading
     return None
+
+
+def _own_chassis(session: PinnedConnector, system: str) -> Iterator[object]:
+    """The chassis that the system names, then those that name it. An enclosure also meters other hosts."""
+    linked = _links(session.get(system).json(), "Links", "Chassis")
+    for path in linked:
+        if len(_links(chassis := _optional(session, path), "Links", "ComputerSystems")) <= 1:
+            yield chassis
+    for path in (it for it in _links(_optional(session, _CHASSIS), "Members") if it not in linked):
+        systems = _links(chassis := _optional(session, path), "Links", "ComputerSystems")
+        if [it.rstrip("/") for it in systems] == [system]:
+            yield chassis
+
+
+def _optional(session: PinnedConnector, path: str) -> object:
+    with suppress(exceptions.ResourceNotFoundError):
+        return path and session.get(path).json()
+    return None
+
+
+def _links(document: object, *keys: str) -> list[str]:
+    return [*filter(None, (_text(document, *keys, index, _LINK) for index in range(SYSTEMS_MAX)))]
 
 
 class PinnedConnector(Connector):  # type: ignore[misc]  # sushy has no type annotations
@@ -197,9 +224,12 @@ def _session(bmc: Bmc, request: str = "a query") -> Iterator[PinnedConnector]:
         why = f"HTTP {status} {http.client.responses.get(status, '')}".strip()
         if status >= 500 or status in (408, 429):
             raise bmc.silence(why) from None
-        hint = (
-            f"give {bmc.user} the Operator role" if status == 403 else "check the address and the BMC's log"
-        )
+        if "OemLicenseNotPassed" in str(error.body) or "LicenseRequired" in str(error.body):
+            hint = "its Redfish service needs a licence: activate one, or use its ipmi:// address"
+        elif status == 403:
+            hint = f"give {bmc.user} the Operator role"
+        else:
+            hint = "check the address and the BMC's log"
         raise Refused(f"{bmc} refuses {request}: {why}", hint=hint) from None
     # sushy raises the built-in errors for documents of an unexpected shape.
     except (exceptions.SushyError, ValueError, TypeError, AttributeError, LookupError, RecursionError):
