@@ -139,6 +139,11 @@ def test_the_smallest_link_between_hosts_says_how_long_packets_may_be() -> None:
     assert guest_mtu([Member("h1", "fd00::1", 1, 2)]) == 1430
 
 
+def test_jumbo_frames_stay_within_a_site() -> None:
+    hosts = [Member(site, "10.0.0.1", 1, 2, site=site, tags={MTU_TAG: "9000"}) for site in "aab"]
+    assert [guest_mtu(hosts[:2]), guest_mtu(hosts)] == [8950, 1450]
+
+
 @given(st.integers(20, 30), st.integers(1, 40), st.data())
 def test_numbers_are_unique_and_in_range_or_there_are_too_few(
     prefix: int, count: int, data: st.DataObject

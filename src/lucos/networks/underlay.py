@@ -22,7 +22,8 @@ WIREGUARD_BYTES = 80
 def guest_mtu(members: Iterable[Member]) -> int:
     """The largest guest MTU that fits the links of all these hosts, in bytes."""
     hosts = [*members]
-    plain_bytes = _plain_bytes(hosts)
+    crosses_wan = len({host.site for host in hosts if not host.witness}) > 1
+    plain_bytes = _plain_bytes(hosts, crosses_wan=crosses_wan)
     pairs = combinations((endpoint_of(host) for host in hosts if ENCRYPT_TAG in host.tags), 2)
     return _encrypted_bytes(plain_bytes) if any(starmap(encrypts, pairs)) else plain_bytes
 
@@ -30,11 +31,11 @@ def guest_mtu(members: Iterable[Member]) -> int:
 def spanning_mtu(members: Iterable[Member]) -> int:
     """The largest guest MTU between these hosts and another cell."""
     hosts = [host for host in members if not host.witness]
-    # A WAN rarely carries the jumbo frames of a LAN.
-    return _encrypted_bytes(_plain_bytes(hosts, MTU_USUAL))
+    return _encrypted_bytes(_plain_bytes(hosts, crosses_wan=True))
 
 
-def _plain_bytes(hosts: Iterable[Member], path_mtu: int = 2**16) -> int:
+def _plain_bytes(hosts: Iterable[Member], *, crosses_wan: bool) -> int:
+    path_mtu = MTU_USUAL if crosses_wan else 2**16  # a WAN rarely carries the jumbo frames of a LAN
     return min(
         min(int(host.tags.get(MTU_TAG, MTU_USUAL)), path_mtu)
         - (_HEADERS_IPV6 if ":" in host.address else _HEADERS_IPV4)
