@@ -23,6 +23,12 @@ def provider(luc: WebLuc) -> Iterator[Provider]:
         yield made
 
 
+def test_a_user_in_too_many_groups_is_told_so(provider: Provider, monkeypatch) -> None:
+    monkeypatch.setitem(provider.documents, "/userinfo_endpoint", {"sub": "1"})
+    answer = provider.log_in(groups=None, _claim_names={"groups": "src1"})
+    assert "above 200 groups" in str(answer.body["error"])
+
+
 def test_what_is_refused(luc: WebLuc, provider: Provider) -> None:
     since_s, users = time.time(), luc.root.call(requests.Users())
     faults: list[dict[str, Any]] = [

@@ -76,7 +76,12 @@ def verify_sign_on(
 
 
 def _groups(settings: OidcSettings, claims: Json) -> list[str]:
-    told = claims.get(settings.groups_claim)
+    told, elsewhere = claims.get(settings.groups_claim), claims.get("_claim_names")
+    if told is None and isinstance(elsewhere, dict) and settings.groups_claim in elsewhere:
+        raise Unauthenticated(
+            f"the provider left out the claim {settings.groups_claim}, as Entra ID does above 200 groups",
+            hint="an admin of the provider limits the claim to the groups assigned to the application",
+        )
     return [each for each in (told if isinstance(told, list) else [told]) if isinstance(each, str)]
 
 
