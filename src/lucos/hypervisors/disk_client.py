@@ -21,6 +21,7 @@ from lucos.disks.migration.tunnel import Way
 from lucos.disks.service import control
 from lucos.hypervisors.timeouts import Step
 from lucos.model import DataDisk, VmSpec
+from lucos.model.vm.data_disk import disk_bytes
 from lucos.model.vm.durability import REPLICATED
 from lucos.model.vm.pools import DEFAULT_POOL
 from lucos.model.vm.volume import memory_volume, seal_of
@@ -165,7 +166,7 @@ class Disks:
                 spec.id,
                 seed,
                 fresh=spec.fresh,
-                size_bytes=spec.disk_gib << 30,
+                size_bytes=disk_bytes(spec.disk_gib),
                 pool=spec.pool_of(),
             )
             about = self.attach(_as_durable_as(spec, _again(boot, how) if own else boot))
@@ -215,7 +216,7 @@ class Disks:
 
     def plug(self, disk: DataDisk, how: Attachment, spec: VmSpec) -> DataDisk:
         """Serve a data disk as it was last detached, or in the version that its `life` names."""
-        size, version = disk.size_gib << 30, disk.life if disk.life.find("@") > 0 else ""
+        size, version = disk_bytes(disk.size_gib), disk.life if disk.life.find("@") > 0 else ""
         version = "" if how.former and seal_of(version) else version
         if version or not how.former:
             self.ask(protocol.Make(disk=disk.kept, size_bytes=size, image=version or disk.image))

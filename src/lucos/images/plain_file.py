@@ -12,6 +12,8 @@ from pathlib import Path
 from struct import Struct
 
 from lucos.common.cephfs import sync_size
+from lucos.common.errors import Refused
+from lucos.common.texts import size_of
 from lucos.images.disk import Extent
 from lucos.images.file_systems import FileSystem
 
@@ -114,6 +116,18 @@ def make_hole(fd: int, offset: int, size_bytes: int, file_system: FileSystem) ->
         zero_range(fd, offset, size_bytes, punch=True)
     else:
         write_zeros(fd, offset, size_bytes, sparse=True)
+
+
+def check_file_size(file: Path, size_bytes: int) -> None:
+    """Raise `Refused` unless the file system of `file` holds a file of that size."""
+    with file.open("rb", buffering=0) as opened:
+        try:
+            opened.seek(size_bytes)
+        except OSError:
+            raise Refused(
+                f"the file system of {file.parent} holds no file of {size_of(size_bytes)}",
+                hint="choose a smaller size, or a pool on XFS",
+            ) from None
 
 
 def can_punch(fd: int, file_system: FileSystem) -> bool:

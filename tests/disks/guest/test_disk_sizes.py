@@ -19,7 +19,9 @@ from lucos.disks.guest.attachment import Attach
 from lucos.disks.mirrors.base import Base
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
+from lucos.images.mounts import file_system
 from lucos.lab.processes import wait_until
+from lucos.model.vm.data_disk import disk_bytes
 
 VM = "shop.db"
 Pair = tuple[HostOfDisks, HostOfDisks]
@@ -75,6 +77,21 @@ def test_a_disk_grows_while_its_vm_runs(hosts: Pair) -> None:
         machine.do("block_resize", **{"node-name": "disk", "size": 2 * SIZE})
         (disk,) = [node for node in machine.do("query-named-block-nodes") if node["node-name"] == "disk"]
         assert disk["image"]["virtual-size"] == 2 * SIZE
+
+
+@pytest.mark.slow
+def test_the_largest_disk_fits_on_ext4_and_a_larger_one_changes_nothing(hosts: Pair, blobs: Blobs) -> None:
+    h1, _ = hosts
+    if file_system(h1.folder) != "ext4":
+        pytest.skip("the temporary folder is not on ext4")
+    with blobs.protecting():
+        Catalogue(blobs).add("empty", blobs.create(2**20))
+    h1.disks.attach(Attach("a", "empty", VM))
+    with pytest.raises(Refused, match="holds no file of"):
+        h1.disks.resize("a", 16 << 40)
+    assert h1.disks.mirror("a").size_bytes == 2**20
+    h1.disks.resize("a", disk_bytes(16384))
+    assert h1.disks.mirror("a").size_bytes > disk_bytes(16383)
 
 
 def test_what_was_written_before_and_after_is_kept(hosts: Pair) -> None:

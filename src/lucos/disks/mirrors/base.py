@@ -11,9 +11,10 @@ import msgspec
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import OperationFailed, Refused, UnknownObject
 from lucos.disks.mirrors.handover import pack, unpack
-from lucos.disks.mirrors.local.chain import read_chain
+from lucos.disks.mirrors.local.chain import DISK, layer_file, read_chain
 from lucos.images.blobs import Blobs, Snapshot, Version
 from lucos.images.blobs.blobs import SAVE
+from lucos.images.plain_file import check_file_size
 from lucos.images.stores.base import Data
 from lucos.model.ready import ready
 
@@ -144,6 +145,9 @@ class Base:
         """Extend the disk of a closed mirror with zeros. Raises `LucError`."""
         self.catch_up()
         if size_bytes > self.state.size_bytes:
+            check_file_size(
+                layer_file(self.folder, DISK, read_chain(self.folder).entries[-1].number), size_bytes
+            )
             with self._blobs.protecting():
                 version = self.snapshot().version
                 self.move(self._blobs.enlarge(version, size_bytes, bytes.fromhex(self.state.id)))

@@ -36,6 +36,7 @@ from lucos.hypervisors.libvirt.xml.domain import (
 )
 from lucos.hypervisors.libvirt.xml.hardware import IO_THREAD
 from lucos.model import DataDisk, VmSpec
+from lucos.model.vm.data_disk import disk_bytes
 from lucos.model.vm.hardware import COLD_BUSES
 from lucos.model.vm.nics import nics_of, with_nics_of
 from lucos.storage import protocol
@@ -263,7 +264,7 @@ class Hotplug(SpecChanges):
 
     async def _grow(self, vm: str, disk: str, device: str, size_gib: int) -> None:
         await self._check_runs(vm, "a disk can be enlarged")
-        size_bytes = size_gib << 30
+        size_bytes = disk_bytes(size_gib)
         await self._call(vm, lambda _: self._disks.ask(protocol.Resize(disk, size_bytes)))
         # QEMU reads the size when it reconnects to the disk service, which it does at its next request.
         await self._checkpoints.halt(vm)

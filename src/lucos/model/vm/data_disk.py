@@ -21,6 +21,11 @@ DISKS_MAX = 16
 """The maximum number of data disks per VM. The machine has few more slots than this."""
 
 
+def disk_bytes(size_gib: int) -> int:
+    """The largest disk lacks 1 MiB, because a file on ext4 must be smaller than 16 TiB."""
+    return min(size_gib << 30, (16 << 40) - (1 << 20))
+
+
 class DataDisk(msgspec.Struct, frozen=True, omit_defaults=True):
     """An attached data disk of at least `size_gib`, created from `image` or empty.
 

@@ -13,7 +13,7 @@ from threading import Lock
 from lucos.common.cephfs import sync_size
 from lucos.disks.mirrors.local.blocks import PAGE_BYTES, PAGE_CHUNKS, Blocks
 from lucos.disks.mirrors.local.chain import DISK, FLUSHED, MASKS, layer_file
-from lucos.images.plain_file import drop_cached, reserved, write_all
+from lucos.images.plain_file import check_file_size, drop_cached, reserved, write_all
 
 Words = list[tuple[int, bytes]]
 """Pages of `Layer.blocks` by their offset."""
@@ -49,6 +49,7 @@ class Layer:
             self.fd = opened(disk, 0)
             found_bytes = os.fstat(self.fd).st_size
             if found_bytes < size_bytes or (top and found_bytes > size_bytes):  # a larger clone may share it
+                check_file_size(disk, size_bytes)
                 os.ftruncate(self.fd, size_bytes)
             sync_size(self.fd)
             self._masks, self._flushed = opened(masks, 8 * chunks), opened(flushed, 8 * chunks)
