@@ -107,6 +107,28 @@ def test_sata_and_e1000e_only(lab: GuestLab) -> None:
     live_through(lab, "until ping -c 1 10.9.0.1 >/dev/null; do :; done")
 
 
+def test_sata_disks_and_the_nic_stay_when_a_controller_is_added(lab: GuestLab) -> None:
+    def disks(names: str) -> str:
+        return "".join(f'[[disk]]\nname = "{lab.name}{it}"\nvm = "web"\nsize_gib = 1\n' for it in names)
+
+    def places(count: int) -> set[str]:
+        lab.sh(f"until [ $(ls /sys/block | grep -c sd) = {count} ]; do sleep 1; done")
+        port = "$(realpath $d | grep -o '0000:[^/]*/ata' | tr -d /) $(cat $d/../../../ata_port/*/port_no)"
+        listed = lab.sh(f"for d in /sys/block/sd*/device; do echo {port} $(cat $d/wwid); done")
+        return {*listed.splitlines(), lab.sh("grep -l 0x0200 /sys/bus/pci/devices/*/class")}
+
+    lab.run(
+        "[network]\n" + disks("ab"), image=lab.image(quick_disks() / "bios"), memory_mib=256, disk_bus="sata"
+    )
+    before = places(3)
+    lab.file.write_text(lab.file.read_text().replace(disks("ab"), disks("cba")))
+    lab.luc("apply", "-y", str(lab.file))
+    lab.luc("reboot", lab.ve)
+    print(after := places(4))
+    assert after > before
+    lab.move()
+
+
 def test_the_installer_asks_its_first_question(lab: GuestLab) -> None:
     def shows(text: str) -> None:
         def screen() -> bytes:

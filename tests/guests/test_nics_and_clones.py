@@ -132,3 +132,19 @@ def test_debian_gets_new_nics_and_its_clone_a_new_identity(lab: GuestLab, twin):
     lab.luc("rm", "-y", lab.ve)
     lab.luc("disk", "rm", "-y", lab.name)
     assert twin.sh(f"cat /srv/once; head -c 4 /dev/disk/by-id/virtio-{lab.name}") == "ran\nkept"
+
+
+def test_an_added_nic_keeps_its_predictable_name_after_a_cold_start(lab: GuestLab):
+    def names(count):
+        lab.sh(f"until [ $(ls /sys/class/net | grep -c ^enp) = {count} ]; do sleep 1; done")
+        return set(lab.sh("cd /sys/class/net; grep -H . enp*/address").split())
+
+    lab.run(NIC.format(1), image=lab.image(lean_disk()), memory_mib=384, machine="q35")
+    first = names(1)
+    edit(lab, NIC.format(1), NIC.format(1) + NIC.format(2))
+    print(added := names(2) - first)
+    lab.elsewhere("stop", "start")
+    assert names(2) == first | added
+    edit(lab, NIC.format(1), "")
+    lab.elsewhere("stop", "start")
+    assert names(1) == added

@@ -22,7 +22,7 @@ from lucos.environments.records.spans import SPANS, described_ve
 from lucos.environments.records.ves import VES
 from lucos.environments.vefile.reader import parse_ve
 from lucos.hypervisors.simulated.crossings import Crossings
-from lucos.model.ve.edits import Edits
+from lucos.model.ve.edits import Edits, NicEdit
 from lucos.model.ve.span import SpanChange
 from lucos.simulator.federation import Federation
 from lucos.sites.handover import departure
@@ -120,6 +120,20 @@ def test_a_paused_ve_arrives_paused(play):
         assert history.site_of("shop.db") == "lyon"
 
     play(story)
+
+
+@pytest.mark.parametrize("stopped", [False, True])
+def test_a_vm_keeps_its_slots(play, stopped):
+    async def story(history):
+        paris = history.agent("paris")
+        await paris.call(requests.Edit("shop.web", Edits(nics=(NicEdit(1, remove=True),))))
+        assert (slots := (await VES.get(paris, "shop")).vms[0].slots)
+        if stopped:
+            await history.type("paris", requests.Stop("shop"))
+        await history.move("shop", "lyon")
+        assert (await history.only_in("lyon")).vms[0].slots == slots
+
+    play(story, SHOP.replace('"web"', '"web"\ncard = [{}, {}]'))
 
 
 def test_a_vm_keeps_its_cd_and_its_pending_change(play, monkeypatch):

@@ -14,6 +14,7 @@ from lucos.environments.vefile.pending import pending_changes
 from lucos.model import Boot, Resume, VirtualEnvironment, VmSpec
 from lucos.model.ve.changes import Change
 from lucos.model.ve.update import MANAGED
+from lucos.model.vm.layout import with_slots_of
 
 
 def with_board(vm: VmSpec, seed: int) -> VmSpec:
@@ -30,6 +31,13 @@ def with_boards(survey: Surveyed, ve: VirtualEnvironment, seed: int) -> VirtualE
         return vm if vm.id in running else with_board(vm, seed)
 
     return replace(ve, vms=tuple(map(given, ve.vms)))
+
+
+def keep_slots(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
+    """The devices of existing VMs stay in their slots. All NICs must have their MAC addresses."""
+    running, recorded = _running(survey, ve), _recorded(survey, ve)
+    vms = (with_slots_of(recorded.get(vm.id, vm), vm, running.get(vm.id)) for vm in ve.vms)
+    return replace(ve, vms=tuple(vms))
 
 
 def keep_sizes(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironment:
@@ -67,7 +75,7 @@ def with_machines(survey: Surveyed, ve: VirtualEnvironment) -> VirtualEnvironmen
 
     def as_it_runs(vm: VmSpec) -> VmSpec:
         now = replace(running[vm.id], vendor=survey.snapshots[where[vm.id]].node.platform.vendor)
-        return replace(with_machine_of(now, vm), uuid=vm.uuid or now.uuid)
+        return replace(with_machine_of(now, with_slots_of(vm, vm, now)), uuid=vm.uuid or now.uuid)
 
     return replace(ve, vms=tuple(as_it_runs(vm) if vm.id in running else vm for vm in ve.vms))
 

@@ -34,7 +34,6 @@ from lucos.actors.ports import (
 )
 from lucos.common.backoff import Backoff
 from lucos.common.errors import LucError, RegistryFailed
-from lucos.compat.smbios_uuids import record_uuids
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import (
     ENVIRONMENTS,
@@ -49,6 +48,7 @@ from lucos.environments.messages import (
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.near.messages import FollowVes
 from lucos.environments.records import checkpoints
+from lucos.environments.records.machines import record_machines
 from lucos.environments.records.ves import VES, decode
 from lucos.environments.workflows.disks.expiry import TEND_S
 from lucos.environments.workflows.host_return import resume_own_vms
@@ -160,8 +160,8 @@ class Reconciler(Actor):
                 elif detail == SWITCHED_OFF and not (spec.fresh or spec.adopted):
                     off = partial(ManageVms, verb="note-off", target=vm)
                     self._calls.ask(ENVIRONMENTS, off, ACTION_TIMEOUT_S, lambda _answer: None)
-            case DomainChanged(change="arrived", spec=spec) if spec:
-                perform(record_uuids(self._calls, [spec]))
+            case DomainChanged(change="started" | "resumed" | "arrived", spec=spec) if spec:
+                perform(record_machines(self._calls, [spec]))
             case VmEnded():
                 self._poll_in(ATTEND_S, new=True)
             case HostLost(node=node):

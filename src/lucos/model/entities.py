@@ -23,6 +23,7 @@ from lucos.model.vm.durability import HOST, REPLICATED, Standby
 from lucos.model.vm.hardware import Hardware
 from lucos.model.vm.limits import NO_LIMITS, Limits
 from lucos.model.vm.pools import DEFAULT_POOL, PoolName
+from lucos.model.vm.slot import Slots
 from lucos.model.vm.tuning import CORES, THREADS, tuning_counts
 
 
@@ -136,6 +137,7 @@ class VmSpec(msgspec.Struct, frozen=True):
     `image_hardware`: non-default values that the image adds to `hardware` at boot. Only for placement.
     `nic_slots`: the key `slot` of `interface`, then of each of `links`. 0 is none, and never comes last.
     `generation_id`: the VM generation ID that the guest sees. Its host sets it at each start.
+    `slots`: where its devices are, once that is not the default. See `lucos.model.vm.layout`.
     """
 
     id: VmId
@@ -182,6 +184,7 @@ class VmSpec(msgspec.Struct, frozen=True):
     nic_slots: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
     enroll_2023_cas: bool | msgspec.UnsetType = msgspec.UNSET
     generation_id: Uuid | msgspec.UnsetType = msgspec.UNSET
+    slots: Slots | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def counted(self) -> Counts:

@@ -26,6 +26,7 @@ from lucos.environments.workflows.disks.drain import add_twin
 from lucos.environments.workflows.disks.sealing import keeps_seals
 from lucos.model import Outcome, VeCheckpoint, VeState, VirtualEnvironment, VmSpec
 from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.layout import with_slots_of
 from lucos.model.vm.volume import EMPTY_SEAL_VERSION, seal_image, sealed
 from lucos.registry.client import update
 from lucos.volumes.cargo import abandoned, copies_of, secured
@@ -159,7 +160,8 @@ def _as_signed(signed: VirtualEnvironment, sent: VeCheckpoint) -> VirtualEnviron
 
     def as_then(vm: VmSpec) -> VmSpec:
         own = tuple(disks.pop(it.name) for it in then[vm.id].disks if it.name in disks)
-        return replace(vm, disks=own, **{field: getattr(then[vm.id], field) for field in _RESTORED_FIELDS})
+        vm = replace(vm, disks=own, **{field: getattr(then[vm.id], field) for field in _RESTORED_FIELDS})
+        return with_slots_of(then[vm.id], vm)
 
     is_partial = sent.ve.is_part or len(then) < len(sent.ve.vms)
     off = tuple(vm for vm in then if vm in sent.ve.off)

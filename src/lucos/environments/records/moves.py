@@ -7,6 +7,7 @@ from enum import StrEnum
 import msgspec
 
 from lucos.model import VmState
+from lucos.model.vm.slot import Slots
 from lucos.registry.table import Table
 
 
@@ -19,7 +20,7 @@ class Move(msgspec.Struct, frozen=True, omit_defaults=True):
     """One cell's record of a migration between its `host` and the cell `peer`. `key` is a random secret.
 
     `owner` is the outcome, and is written once. `applied`: the host and the VE's part reflect the outcome.
-    `state` is the VM's. A stopped VM has no guest, and any host manages its move.
+    `state` and `slots` are the VM's. A stopped VM has no guest, and any host manages its move.
     """
 
     vm: str
@@ -31,6 +32,7 @@ class Move(msgspec.Struct, frozen=True, omit_defaults=True):
     applied: bool = False
     state: VmState = VmState.RUNNING
     generation_id: str = ""
+    slots: Slots = ()
 
     @property
     def is_cold(self) -> bool:

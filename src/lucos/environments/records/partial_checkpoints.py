@@ -8,6 +8,7 @@ from lucos.common.errors import Refused
 from lucos.environments.addresses.ve_networks import with_vms_back
 from lucos.environments.durability import volumes_of
 from lucos.model import VeCheckpoint, VeState, VirtualEnvironment, VmSpec
+from lucos.model.vm.layout import with_disks
 
 
 def joined_since(checkpoint: VeCheckpoint, now: VirtualEnvironment | None) -> set[str]:
@@ -29,7 +30,7 @@ def _with_earlier_file(now: VirtualEnvironment, then: VirtualEnvironment) -> Vir
     def earlier(vm: VmSpec) -> VmSpec:
         later = present.get(vm.id, vm)
         if later.protected:
-            vm = replace(vm, protected=True, disks=later.disks)
+            vm = replace(with_disks(vm, later.disks), protected=True)
         return replace(vm, pool=later.pool)
 
     off = tuple(vm.id for vm in then.vms if vm.id in (now.off if vm.id in present else then.off))

@@ -194,7 +194,7 @@ def check_not_moving(moving: Mapping[str, str]) -> None:
 def described(vm: VmSpec) -> VmSpec:
     """The spec without the values that each site chooses for itself."""
     durability = HOST if vm.waits_for_host else vm.durability
-    return replace(cold(vm), machine="", leases=(), durability=durability)
+    return replace(cold(vm), machine="", leases=(), durability=durability, slots=msgspec.UNSET)
 
 
 def described_ve(span: Span | None, part: VirtualEnvironment) -> VirtualEnvironment:

@@ -20,7 +20,7 @@ from lucos.common.plain import counted
 from lucos.environments.addresses.ve_networks import check_range, give_addresses, planned_addresses
 from lucos.environments.context import TrackerContext, check_answers, outcome_of
 from lucos.environments.durability import holder, volumes_of, with_durability
-from lucos.environments.machine_state import keep_sizes, with_boards
+from lucos.environments.machine_state import keep_sizes, keep_slots, with_boards
 from lucos.environments.messages import ApplyVe, PlanVe, Surveyed
 from lucos.environments.name_lookup import check_placeable, find_ve, instances_of, locations, ve_of, without
 from lucos.environments.ownership import with_owner
@@ -235,6 +235,7 @@ async def apply(ctx: TrackerContext, request: ApplyVe, *, uploaded: bool = False
     ve = await give_addresses(
         ctx, survey, with_durability(survey, keep_sizes(survey, with_rules(request.ve)))
     )
+    ve = keep_slots(survey, ve)
     await check_range(ctx, survey, ve)
     change = await _checked_difference(ctx, survey, ve, request)
     check_confirmed(change.reimaged, request.reimage)
@@ -469,7 +470,9 @@ async def _change(
 
 
 def _done(ve: VirtualEnvironment, record: VirtualEnvironment) -> VirtualEnvironment:
-    return replace(ve, state=VeState.STOPPED if _all_off(ve) else running(record).state)
+    slots = {vm.id: vm.slots for vm in record.vms}  # hosts may have corrected them
+    vms = tuple(replace(vm, slots=slots.get(vm.id) or vm.slots) for vm in ve.vms)
+    return replace(ve, vms=vms, state=VeState.STOPPED if _all_off(ve) else running(record).state)
 
 
 def _all_off(ve: VirtualEnvironment) -> bool:

@@ -13,10 +13,10 @@ from lucos.actors import Calls, World, perform
 from lucos.actors.ports import HYPERVISOR, Sample, Sampled
 from lucos.common.backoff import Backoff
 from lucos.common.errors import Refused
-from lucos.compat.smbios_uuids import record_uuids
 from lucos.environments.context import ACTION_TIMEOUT_S, TrackerContext, outcome_of
 from lucos.environments.messages import ENVIRONMENTS, Managed, WakeVms
 from lucos.environments.name_lookup import find_ve
+from lucos.environments.records.machines import record_machines
 from lucos.environments.workflows.boot_order import held_back
 from lucos.environments.workflows.restart import WAITING
 from lucos.model import AnyAction, Kill, Outcome, Pause, Resume, VeState, VmSpec, VmState
@@ -39,7 +39,7 @@ async def resume_own_vms(world: World, calls: Calls, *, in_turn: bool) -> None:
         reading: Sampled | None = await calls.reply(HYPERVISOR, Sample, TIMEOUT_S)
         if reading is None or reading.error:
             continue
-        perform(record_uuids(calls, [sample.spec for sample in reading.vms]))
+        perform(record_machines(calls, [sample.spec for sample in reading.vms]))
         asleep = [sample.spec for sample in reading.vms if sample.state is VmState.SLEEPING]
         answers = await _wake_in_turn(calls, asleep) if in_turn else [*(await _wake(calls, asleep)).values()]
         for outcome in (outcome for answer in answers if answer for outcome in answer.outcomes):

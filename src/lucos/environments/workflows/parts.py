@@ -248,7 +248,7 @@ def _with_ties(part: VirtualEnvironment, whole: VirtualEnvironment) -> VirtualEn
 
 async def add_vm(ctx: TrackerContext, span: Span, move: Move) -> None:
     """Record an arrived VM and its data disks. Idempotent. The caller holds the VE's lock."""
-    spec = span.spec(move.vm)
+    spec = replace(span.spec(move.vm), slots=move.slots or UNSET)
     is_tied = is_tied_to_site(span.ve, spec.id)
 
     def added(part: VirtualEnvironment) -> VirtualEnvironment:

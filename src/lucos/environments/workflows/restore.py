@@ -78,6 +78,7 @@ from lucos.model import (
 from lucos.model.events import EventKind
 from lucos.model.migration_cost import LARGE_MIB
 from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.layout import with_disks
 from lucos.model.vm.volume import memory_volume, seal_of
 from lucos.placement.live import disk_locality_rule, with_weaker_rules
 from lucos.registry.releases import all_upgraded
@@ -466,9 +467,7 @@ def _as_it_was(
     return replace(
         was,
         vms=tuple(
-            replace(
-                vm, disks=tuple(replace(disks[d.name], serial=d.serial) for d in vm.disks if d.name in disks)
-            )
+            with_disks(vm, (replace(disks[d.name], serial=d.serial) for d in vm.disks if d.name in disks))
             for vm in was.vms
             if vm.id not in was.leaving
         ),

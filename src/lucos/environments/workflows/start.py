@@ -22,7 +22,7 @@ from lucos.common.plain import counted
 from lucos.environments.addresses.ve_networks import check_range, give_addresses
 from lucos.environments.context import TrackerContext
 from lucos.environments.durability import with_durability
-from lucos.environments.machine_state import keep_sizes, with_boards
+from lucos.environments.machine_state import keep_sizes, keep_slots, with_boards
 from lucos.environments.messages import RunVe, Surveyed, SwitchVe
 from lucos.environments.name_lookup import check_placeable, find_ve, locations
 from lucos.environments.ownership import with_owner
@@ -145,7 +145,7 @@ async def _start_again(
     check_confirmed(reimaged_vms(known, ve, {}, ()), ())
     check_sizes(known, ve)
     check_placeable(survey, ve)
-    ve = await give_addresses(ctx, survey, ve)
+    ve = keep_slots(survey, await give_addresses(ctx, survey, ve))
     await check_range(ctx, survey, ve)
     async with ctx.lock(ve.name):
         check_same_protection(known, await VES.get(ctx.calls, ve.name))

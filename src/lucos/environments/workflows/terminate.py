@@ -15,6 +15,7 @@ from lucos.common.errors import ErrorKind, LucError, Refused
 from lucos.common.plain import listed
 from lucos.environments.context import LOST, TrackerContext, outcome_of
 from lucos.environments.durability import volumes_of
+from lucos.environments.machine_state import keep_slots
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, hidden, instances_of, locations
 from lucos.environments.records.ves import Gone, amend
@@ -197,7 +198,11 @@ async def stop_vms(
     if ended := {outcome.vm for outcome in outcomes if has_ended(outcome)}:
         with suppress(Gone):
             await amend(
-                ctx.calls, ve.name, partial(_off, ctx, ended), f"{ve.name}: done on its hosts, but ", AGAIN
+                ctx.calls,
+                ve.name,
+                lambda now: _off(ctx, ended, keep_slots(survey, now)),
+                f"{ve.name}: done on its hosts, but ",
+                AGAIN,
             )
     saved_often = {vm.id: vm for vm in ve.vms if every_s(vm.durability)}
     for outcome in (each for each in outcomes if each.ok and each.node and each.vm in saved_often):

@@ -36,6 +36,7 @@ from lucos.environments.workflows.terminate import check_ended, has_ended, stop_
 from lucos.model import Kill, Outcome, VeState, VirtualEnvironment, VmSpec, VmState
 from lucos.model.events import EventKind
 from lucos.model.vm.data_disk import OF_DISK
+from lucos.model.vm.layout import with_disks
 from lucos.volumes.lineage import Volume, Why, display_name
 from lucos.volumes.records import read_named
 
@@ -121,7 +122,7 @@ def _as_it_was(
             each.disk for each in mine if each.vm in ("", vm.id) or (whole and ve_of(each.vm) == was.name)
         )
         serials = {disk.name: disk.serial for disk in vm.disks}
-        return replace(cold(vm), disks=tuple(replace(disk, serial=serials[disk.name]) for disk in free))
+        return with_disks(cold(vm), (replace(disk, serial=serials[disk.name]) for disk in free))
 
     whole = undo.command is Why.RESTORE
     back = tuple(

@@ -40,6 +40,7 @@ from lucos.hypervisors.libvirt.pinning import Pinning
 from lucos.hypervisors.libvirt.qemu_processes import Processes
 from lucos.hypervisors.libvirt.statistics import memory_used_mib, state_of
 from lucos.hypervisors.libvirt.unmanaged_vms import OtherVms
+from lucos.hypervisors.libvirt.xml.addresses import with_addresses, with_slots_in
 from lucos.hypervisors.libvirt.xml.arrival import arrival_xml
 from lucos.hypervisors.libvirt.xml.board import board_of
 from lucos.hypervisors.libvirt.xml.domain import BALLOON_PERIOD_S, domain_xml, spec_of_domain, uuid_of_domain
@@ -203,7 +204,7 @@ class Domains(Machines):
                 self._start(spec, arrival_xml(xml, machine), self._lv.VIR_DOMAIN_START_PAUSED)
             else:
                 with self._devices.assigned(self.device_holders, spec) as devices:
-                    self._start(spec, with_hostdevs(xml, devices))
+                    self._start(spec, with_addresses(with_hostdevs(xml, devices), spec))
         except self._lv.libvirtError:
             self.check_new(spec.id)  # another caller may have created it first
             raise
@@ -317,7 +318,7 @@ class Domains(Machines):
         return closing(self._lv.open(uri_of_running(self._settings.uri)))
 
     def _write_spec(self, vm: str, spec: VmSpec) -> None:
-        self._describe(self.find(vm), spec)
+        self._describe(self.find(vm), with_slots_in(self.xml(vm), spec))
 
     def _describe(self, domain: Any, spec: VmSpec) -> None:
         self.specs.write(domain, spec)
@@ -526,7 +527,7 @@ class Domains(Machines):
             # Skip an unreadable file, so that the other suspended VMs are still found.
             with suppress(self._lv.libvirtError, InputError):
                 if spec := spec_of_domain(xml := self._saved_xml(path)):
-                    found[spec.id] = msgspec.structs.replace(spec, uuid=board_of(xml))
+                    found[spec.id] = msgspec.structs.replace(with_slots_in(xml, spec), uuid=board_of(xml))
                     self._saved_disks[spec.id] = uuid_of_domain(xml)
         return found
 

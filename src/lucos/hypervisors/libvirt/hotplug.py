@@ -24,12 +24,14 @@ from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.hypervisors.libvirt.domains import Call, Domains
 from lucos.hypervisors.libvirt.guest.agent import has_agent
 from lucos.hypervisors.libvirt.xml import size
+from lucos.hypervisors.libvirt.xml.addresses import in_slot, slots_in
 from lucos.hypervisors.libvirt.xml.domain import (
     FIRST_DISK,
     cdrom_xml,
     data_devices,
     data_disk_xml,
     device_of,
+    drive_device,
     free_device,
     mac_of_device,
     nics_xml,
@@ -38,6 +40,7 @@ from lucos.hypervisors.libvirt.xml.hardware import IO_THREAD
 from lucos.model import DataDisk, VmSpec
 from lucos.model.vm.data_disk import disk_bytes
 from lucos.model.vm.hardware import COLD_BUSES
+from lucos.model.vm.layout import Layout, disk_name, layout_of, nic_name, with_slots_of
 from lucos.model.vm.nics import nics_of, with_nics_of
 from lucos.storage import protocol
 
@@ -62,7 +65,9 @@ class NicChange:
             return "its guest is booting, or runs no qemu-guest-agent; hotplug needs that package"
         plugged = False
         try:
-            await self._plug(with_nics_of(wanted, running))
+            await self._plug(
+                msgspec.structs.replace(with_nics_of(wanted, running), slots=wanted.slots or running.slots)
+            )
             plugged = True
             if configures:
                 await self._configure(wanted, _SCRIPT_TIMEOUT_S)
@@ -88,7 +93,7 @@ class NicChange:
                 raise Refused(f"its guest does not release the NIC {wiring[0]}")
         for wiring, xml in wanted.items():
             if wiring not in present:
-                await self._call(self._vm, partial(self._attach, xml))
+                await self._call(self._vm, partial(self._attach, spec, wiring[0], xml))
 
     async def _configure(self, spec: VmSpec, timeout_s: float) -> None:
         if script := live_script(spec):
@@ -101,11 +106,21 @@ class NicChange:
         devices = ElementTree.fromstring(domains.xml(self._vm)).iterfind("devices/interface")
         return {_wiring(device): ElementTree.tostring(device, "unicode") for device in devices}
 
-    def _attach(self, xml: str, domains: Domains) -> None:
+    def _attach(self, spec: VmSpec, mac: str, xml: str, domains: Domains) -> None:
+        xml = in_slot(xml, _layout_for(spec, domains)[nic_name(spec, mac)], domains.xml(self._vm))
         domains.find(self._vm).attachDeviceFlags(xml, libvirt().VIR_DOMAIN_AFFECT_LIVE)
 
     def _detach(self, xml: str, domains: Domains) -> None:
         domains.find(self._vm).detachDeviceFlags(xml, libvirt().VIR_DOMAIN_AFFECT_LIVE)
+
+
+def _layout_for(wanted: VmSpec, domains: Domains) -> Layout:
+    """The recorded slots, unless the domain has other devices in them."""
+    running, present = domains.spec_of(wanted.id), slots_in(domains.xml(wanted.id), wanted)
+    wanted = msgspec.structs.replace(wanted, hardware=running.hardware)
+    return layout_of(
+        with_slots_of(wanted, wanted, msgspec.structs.replace(running, slots=(*present.items(),)))
+    )
 
 
 def _wiring(device: ElementTree.Element) -> tuple[str, str]:
@@ -236,9 +251,9 @@ class Hotplug(SpecChanges):
             ):  # an earlier release started it
                 domain.addIOThread(IO_THREAD, live)
             bus = domains.spec_of(vm).hardware.settled().disk_bus
-            domain.attachDeviceFlags(
-                data_disk_xml(here, free_device(domains.xml(vm)), self._socket, bus), live
-            )
+            slot, xml = _layout_for(spec, domains)[disk_name(disk)], domains.xml(vm)
+            device = data_disk_xml(here, drive_device(slot) or free_device(xml), self._socket, bus)
+            domain.attachDeviceFlags(in_slot(device, slot, xml), live)
 
         try:
             await self._call(vm, attach)

@@ -11,6 +11,7 @@ from lucos.common.errors import InputError
 from lucos.hypervisors.common.guest.identity import shown
 from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.hypervisors.libvirt.statistics import state_of
+from lucos.hypervisors.libvirt.xml.addresses import with_slots_in
 from lucos.hypervisors.libvirt.xml.board import board_of
 from lucos.hypervisors.libvirt.xml.domain import (
     METADATA_KEY,
@@ -59,18 +60,18 @@ class Specs:
         return None if spec and spec.adopted and domain.ID() < 0 else spec
 
     def _with_board(self, domain: Any, spec: VmSpec) -> VmSpec:
-        """The spec with the SMBIOS UUID that the guest sees, which earlier releases did not record.
+        """The spec with the SMBIOS UUID and the slots that the guest sees, which the metadata may lack.
 
-        Some libvirt versions return no XML for an incoming domain. The UUID is then read by a later call.
+        Some libvirt versions return no XML for an incoming domain. They are then read by a later call.
         """
         uuid = domain.UUIDString()
         with suppress(self._lv.libvirtError):
             state, incoming = state_of(*domain.state())
             if state and not incoming:
-                board = board_of(domain.XMLDesc())
+                xml = domain.XMLDesc()
                 self._boardless.discard(uuid)
                 if known := self._known.get(uuid):
-                    spec = self._known[uuid] = replace(known, uuid=board)
+                    spec = self._known[uuid] = replace(with_slots_in(xml, known), uuid=board_of(xml))
         return spec
 
     def by_uuid(self, uuid: str) -> VmSpec | None:

@@ -186,6 +186,7 @@ SETTINGS = (
         since="0.5.0",
     ),
     Setting("generation_id", Changes.ELSEWHERE, Owners.NONE),
+    Setting("slots", Changes.ELSEWHERE, Owners.ANY),
 )
 VM_FIELDS = {row.name: row.changes for row in SETTINGS if row.record is VmSpec}
 FILE_KEYS = {row.name: row for row in SETTINGS if row.record is VmSpec and row.kind}

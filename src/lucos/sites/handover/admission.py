@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.access.owners.admission import admitted
@@ -37,6 +38,7 @@ from lucos.environments.vefile.pending import pending_changes
 from lucos.model import Instance, Resources, VeState, VmSpec, VmState
 from lucos.model.vm.counted import shortage
 from lucos.model.vm.features import lacked_feature
+from lucos.model.vm.layout import with_slots_of
 from lucos.registry.releases import all_upgraded
 from lucos.resources.messages import HOST, Snapshot, TakeSnapshot
 from lucos.resources.repair_problem import POLICY, holding
@@ -109,6 +111,7 @@ async def offer_for(agent: AgentComponents, request: MigrateToSite, peer: str) -
         stopped=not instance.node,
         as_booted=is_pending,
         generation_id=await _generation_id(agent, spec),
+        slots=with_slots_of(spec, spec, instance.spec if instance.node else None).slots or (),
         disk_tags={it.name: known.tags for it in spec.disks if (known := await DISKS.get(agent, it.name))},
     )
     if not request.by:
@@ -138,6 +141,7 @@ def lacks_generation_ids(site: str, vm: str) -> Refused:
 def arriving_spec(span: Span, offer: Offer) -> VmSpec:
     """The target builds the VM from its own record."""
     spec = span.booted_spec(offer.vm) if offer.as_booted else span.spec(offer.vm)
+    spec = replace(spec, slots=offer.slots or UNSET)
     return spec if offer.stopped else offer.machine.fit(spec)
 
 

@@ -228,6 +228,7 @@ class SiteHandover(Controller):
             True,
             state=offer.state,
             generation_id=offer.generation_id,
+            slots=offer.slots,
         )
         async with self._lock(move.vm), AsyncExitStack() as quota:
             await quota.enter_async_context(await quota_for(agent, request.peer, offer))

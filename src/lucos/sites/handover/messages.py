@@ -16,6 +16,7 @@ from lucos.model.names import VeName
 from lucos.model.safe_strings import Uuid, VmId
 from lucos.model.tags import Tags
 from lucos.model.ve.span import Home, Safeguard
+from lucos.model.vm.slot import Slots
 
 OFFER, TELL, IS_OPEN = "handover.offer", "handover.tell", "handover.is-open"
 STANDING, SHRINK = "span.standing", "span.shrink"
@@ -54,6 +55,7 @@ class Offer(msgspec.Struct, frozen=True):
     as_booted: bool = False
     disk_tags: dict[str, Tags] = {}
     generation_id: Uuid = ""
+    slots: Slots = ()
 
     @property
     def state(self) -> VmState:

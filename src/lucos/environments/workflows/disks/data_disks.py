@@ -7,6 +7,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from msgspec import UnsetType
 from msgspec.structs import replace
 
 from lucos.actors.disks import Revert
@@ -54,6 +55,8 @@ from lucos.environments.workflows.terminate import check_ended
 from lucos.model import DataDisk, Outcome, VirtualEnvironment, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.vm.data_disk import DISKS_MAX
+from lucos.model.vm.layout import with_disks
+from lucos.model.vm.slot import Slots
 from lucos.model.vm.volume import sealed
 from lucos.registry.releases import count_hosts
 from lucos.resources.host.orders import SILENCE_S
@@ -130,13 +133,13 @@ async def _attach(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
         serial = next((each.serial for each in spec.disks if each.name == name), "")
         disk = replace(await claim_one(ctx, record.disk, vm), serial=serial)
         disks = (*(each for each in spec.disks if each.name != name), disk)
-        await record_change(ctx, ve, vm, disks=disks)
+        await record_change(ctx, ve, vm, disks=disks, slots=_slots_for(survey, spec, disks))
         if request.from_store:
             disks = (*disks[:-1], replace(disk, life=LAST))
         node, answer = await _set_disks(ctx, survey, ve, spec, disks)
         if answer and not answer.ok:
             if answer.kind not in UNSURE:
-                await record_change(ctx, ve, vm, disks=spec.disks)
+                await record_change(ctx, ve, vm, disks=spec.disks, slots=spec.slots)
                 await let_go(ctx, ve.name, ve.vms)
             raise from_wire(answer.kind, f"{vm} did not get the disk {name}: {answer.error}")
     ctx.world.emit(EventKind.VM_DISK, vm, f"has the disk {name}")
@@ -159,7 +162,7 @@ async def _detach(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
             node, answer = await _set_disks(ctx, survey, ve, spec, disks)
             if answer and not answer.ok:
                 raise from_wire(answer.kind, f"{vm} still has the disk {name}: {answer.error}")
-            await record_change(ctx, ve, vm, disks=disks)
+            await record_change(ctx, ve, vm, disks=disks, slots=_slots_for(survey, spec, disks))
             spec = replace(spec, disks=disks)
         others = (each for each in (ve.vms if ve else ()) if each.id != vm)
         await let_go(ctx, ve_of(vm), (*others, *([spec] if spec else [])))
@@ -294,6 +297,11 @@ async def record_change(ctx: TrackerContext, ve: VirtualEnvironment, vm: str, **
     await amend(ctx.calls, ve.name, changed, f"{vm}: ")
 
 
+def _slots_for(survey: Surveyed, spec: VmSpec, disks: tuple[DataDisk, ...]) -> Slots | UnsetType:
+    running = instances_of(survey, spec.ve).get(spec.id)
+    return with_disks(spec, disks, running.spec if running else None).slots
+
+
 async def _set_disks(
     ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment, spec: VmSpec, disks: tuple[DataDisk, ...]
 ) -> tuple[str, Executed | None]:
@@ -304,7 +312,7 @@ async def _set_disks(
     if vm not in where:
         await check_ended(ctx, survey, ve, [vm], "repeat this", ended="lost")
         return "", None
-    now = replace(instances_of(survey)[vm].spec, disks=disks)
+    now = replace(instances_of(survey)[vm].spec, disks=disks, slots=_slots_for(survey, spec, disks))
     return where[vm], await ctx.ask_host(vm, where[vm], partial(SetSpec, spec=now), SET_SPEC_S)
 
 

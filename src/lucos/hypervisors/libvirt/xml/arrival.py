@@ -1,6 +1,6 @@
 """The XML of a domain that waits for the memory of a guest in another cell.
 
-Hot-plugging leaves devices at other bus addresses than a boot gives them, so the source names the addresses.
+The source names all addresses, as the memory also depends on empty ports, and 0.4.0 has no slots.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ from xml.etree import ElementTree
 from xml.etree.ElementTree import Element, SubElement
 
 from lucos.actors.crossing import Machine
+from lucos.hypervisors.libvirt.xml.addresses import ROOT_PORT, add_controllers, set_address
 from lucos.hypervisors.libvirt.xml.domain import mac_of_device, spec_of_domain
 from lucos.model.vm.nics import nics_of
 
 _QEMU = "{http://libvirt.org/schemas/domain/qemu/1.0}"
-_ROOT_PORT = "pcie-root-port"
 _BUSES = ("pci", "drive")
 
 
@@ -34,15 +34,11 @@ def arrival_xml(xml: str, machine: Machine) -> str:
     """The argument `-incoming defer` stays in the XML. Each later use of that XML loads memory, too."""
     domain = ElementTree.fromstring(xml)
     (devices,) = domain.findall("devices")
-    devices[:] = [device for device in devices if device.get("model") != _ROOT_PORT]
-    for name in machine.addresses:
-        if name.startswith(_ROOT_PORT):
-            SubElement(devices, "controller", type="pci", model=_ROOT_PORT)
+    devices[:] = [device for device in devices if device.get("model") != ROOT_PORT]
+    add_controllers(domain, machine.addresses)
     for name, device in _devices(domain).items():
         if name in machine.addresses:
-            SubElement(
-                device, "address", {str(part): value for part, value in machine.addresses[name].items()}
-            )
+            set_address(device, {str(part): value for part, value in machine.addresses[name].items()})
     (arguments,) = domain.findall(f"{_QEMU}commandline") or [SubElement(domain, f"{_QEMU}commandline")]
     for value in ("-incoming", "defer"):
         SubElement(arguments, f"{_QEMU}arg", value=value)

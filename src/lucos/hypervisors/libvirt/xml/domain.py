@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from string import ascii_lowercase
 from xml.etree import ElementTree
 from xml.sax.saxutils import escape, quoteattr
 
@@ -38,6 +37,8 @@ from lucos.hypervisors.libvirt.xml.size import sized
 from lucos.model import HOST_CPU, DataDisk, VmSpec, from_json, to_json
 from lucos.model.platform import split_cpu
 from lucos.model.vm.hardware import CD_EXPORT
+from lucos.model.vm.layout import DRIVE_LETTERS, disk_name, layout_of
+from lucos.model.vm.slot import Slot
 
 METADATA_URI = "urn:lucos:vm:1"
 METADATA_KEY = "lucos"
@@ -52,8 +53,7 @@ _DESKTOP_MIB = 256
 _DISK_RETURNS_S = 300
 
 FIRST_DISK = "vda"
-_FURTHER = [f"vd{letter}" for letter in ascii_lowercase if letter not in "abef"]
-"""Device names of data disks. The letter is the bus position: b is for cloud-init, e and f are for CDs."""
+DATA_DEVICES = [f"vd{letter}" for letter in DRIVE_LETTERS]
 _CD_DRIVES = ("sde", "sdf")
 _FIRST_WWN = 0x3525_4001_0000_0000  # locally assigned
 
@@ -140,7 +140,9 @@ def domain_xml(
     if spec.cloud_init:
         # SATA has no read-only disks.
         disks.append(_disk_xml(f"{uuid}{SEED}", "vdb", "virtio", disks_socket, "<readonly/>"))
-    for data, device in zip(spec.disks, _FURTHER, strict=False):
+    layout = layout_of(spec)
+    for data, free in zip(spec.disks, DATA_DEVICES, strict=False):
+        device = drive_device(layout[disk_name(data)]) or free
         disks.append(data_disk_xml(data, device, disks_socket, hardware.disk_bus))
     cds = [cdrom_xml(spec, drive, image, disks_socket) for drive, image in enumerate(spec.cdroms)]
     nics = list(nics_xml(spec))
@@ -202,7 +204,7 @@ def _disk_xml(export: str, device: str, bus: str | None, socket: Path, more: str
 
 def _scsi_target_xml(bus: str, device: str) -> str:
     """libvirt would give each disk a LUN, but these controllers have one disk per target."""
-    position = [FIRST_DISK, *_FURTHER].index(device)
+    position = [FIRST_DISK, *DATA_DEVICES].index(device)
     controller, target = divmod(position, SCSI_ADAPTERS[bus][1])
     # The WWN is the disk's SAS address, without which Linux ignores it.
     wwn = f"<wwn>{_FIRST_WWN + position:x}</wwn>" if bus == "lsi-sas" else ""
@@ -226,10 +228,15 @@ def device_of(disk: ElementTree.Element) -> str:
     return "" if target is None else target.get("dev", "")
 
 
+def drive_device(slot: Slot) -> str:
+    """The device name that puts a data disk in this slot; "" for a virtio disk, which may have any."""
+    return DATA_DEVICES[slot.number] if slot.bus == "drive" else ""
+
+
 def free_device(xml: str) -> str:
     """The next free device name for a data disk."""
     taken = set(map(device_of, ElementTree.fromstring(xml).iterfind("devices/disk")))
-    return next(device for device in _FURTHER if device not in taken)
+    return next(device for device in DATA_DEVICES if device not in taken)
 
 
 def _cpu_xml(cpu_model: str, topology: str) -> str:

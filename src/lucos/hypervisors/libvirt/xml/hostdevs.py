@@ -8,8 +8,11 @@ from xml.etree import ElementTree
 
 from lucos.hypervisors.devices.discovery import Device, read
 
+ALIAS = "ua-"
+"""libvirt keeps only the aliases with this prefix."""
 _PCI = """<hostdev mode='subsystem' type='pci' managed='no'><driver name='vfio'/>
-<source><address domain='0x{}' bus='0x{}' slot='0x{}' function='0x{}'/></source></hostdev>"""
+<source><address domain='0x{}' bus='0x{}' slot='0x{}' function='0x{}'/></source>
+<alias name='{}'/></hostdev>"""
 _USB = """<hostdev mode='subsystem' type='usb'>
 <source><address bus='{}' device='{}'/></source><address type='usb' bus='{}' port='{}'/></hostdev>"""
 _USB_PORTS = 15
@@ -19,7 +22,7 @@ def with_hostdevs(xml: str, devices: Sequence[Device]) -> str:
     if not devices:
         return xml
     domain = ElementTree.fromstring(xml)
-    pci = [_PCI.format(*re.split("[:.]", it.source)) for it in devices if it.bus == "pci"]
+    pci = [*_pci_xml([it for it in devices if it.bus == "pci"])]
     usb, controllers = [], []
     for number, device in enumerate(it for it in devices if it.bus == "usb"):
         bus, port = divmod(number, _USB_PORTS)
@@ -36,6 +39,14 @@ def with_hostdevs(xml: str, devices: Sequence[Device]) -> str:
         # The firmware sizes its PCI window by the address width. QEMU's 40 bits are too few for large GPUs.
         ElementTree.SubElement(domain.findall("cpu")[0], "maxphysaddr", mode="emulate", bits=width[1])
     return ElementTree.tostring(domain, "unicode")
+
+
+def _pci_xml(devices: Sequence[Device]) -> Iterator[str]:
+    """The alias names a device's slot. It is the same for a twin, also on another host."""
+    for index, device in enumerate(devices):
+        twins = sum(it.model == device.model for it in devices[:index])
+        alias = f"{ALIAS}{device.model.replace(':', '-')}-{twins}"
+        yield _PCI.format(*re.split("[:.]", device.source), alias)
 
 
 def hostdev_sources(xml: str) -> Iterator[str]:
