@@ -243,7 +243,9 @@ def test_a_restore_of_an_older_backup_says_that_later_ones_may_be_pruned(host):
 
     host.do(requests.AddSchedule("prod", Schedule(keep_last=1)))
     older, later = (host.do(requests.RunBackup("shop"))[0].image for _ in range(2))
-    assert not warnings(backup=older, name="test")
+    assert warnings(backup=older, name="test") == (
+        "test.db: without cloud-init, the guest keeps its host name, ssh keys and machine id"
+    )
     host.do(requests.Delete("shop"))
     assert not warnings()
     host.do(requests.Delete("shop"))

@@ -15,11 +15,21 @@ pytestmark = pytest.mark.lab
 CLOUD = """
 [cloud-init]
 user_data = '''
+MIME-Version: 1.0
+Content-Type: multipart/mixed; boundary="cut"
+
+--cut
+
 #cloud-config
+locale: false
 hostname: intranet
 fqdn: intranet.example.net
 ssh_deletekeys: false
-runcmd: [echo ran >>/srv/once]
+--cut
+
+#!/bin/sh
+echo ran >>/srv/once
+--cut--
 '''
 """
 NIC = '[[vm.card]]\nlan = "lab"\naddress = "10.77.98.{}/16"\n'
@@ -107,6 +117,7 @@ def test_a_vm_gets_a_new_version_of_its_image_and_its_old_disk_back(lab: GuestLa
 def test_debian_gets_new_nics_and_its_clone_a_new_identity(lab: GuestLab, twin):
     lab.run(NIC.format(1) + CLOUD + DISK.format(lab.name), image=lab.image(lean_disk()), memory_mib=384)
     identity = lab.sh(IDENTITY)
+    assert identity.startswith("intranet")
     said = edit(lab, NIC.format(1), NIC.format(2) + "[network]\nuplink = true\n")
     live = addresses(lab)
     assert (live["eth0"], len(live)) == ("10.77.98.2/16", 2), said

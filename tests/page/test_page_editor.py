@@ -119,7 +119,7 @@ def test_an_edit_loses_no_setting_and_overwrites_nobody_unasked(simulated: WebLu
 
 @pytest.mark.slow
 def test_a_new_name_in_the_file_makes_the_plan_ask(simulated: WebLuc, visit: Visitor) -> None:
-    simulated.root.call(requests.Run(file=VeFile(FILE)))
+    simulated.root.call(requests.Run(file=VeFile(FILE.replace("\n", "\r\n"))))
     uuid = simulated.root.call(requests.Info("shop.web")).spec.uuid
     page = visit(simulated, "#/editor/shop")
     plan(page, FILE.replace("web", "front").replace("[[vm]]", "[[vm]]\ndisk_gib = 2"))
@@ -133,3 +133,4 @@ def test_a_new_name_in_the_file_makes_the_plan_ask(simulated: WebLuc, visit: Vis
     done(page, "Apply", confirm="shop")
     spec = simulated.root.call(requests.Info("shop.front")).spec
     assert (spec.uuid, spec.disk_gib) == (uuid, 2)
+    assert "[[vm]]\r\ndisk_gib = 2\r\n" in simulated.root.call(requests.Info("shop")).file
