@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import closing
 from unittest.mock import AsyncMock, Mock
+from uuid import UUID
 
 import pytest
 from migration_history import SHOP, MigrationHistory
@@ -25,7 +26,8 @@ from lucos.hypervisors.simulated.crossings import Crossings
 from lucos.model.ve.edits import Edits, NicEdit
 from lucos.model.ve.span import SpanChange
 from lucos.simulator.federation import Federation
-from lucos.sites.handover import departure
+from lucos.sites.handover import admission, departure
+from lucos.sites.handover.messages import Accepted
 from lucos.sites.spans import coordinator
 from lucos.volumes.records import VOLUMES
 
@@ -257,6 +259,28 @@ def test_a_site_of_release_0_4_takes_running_vms_as_before(play, monkeypatch):
         await history.only_in("paris")
         await history.move("shop.db", "lyon")
         assert not (await SPANS.get(history.agent("paris"), "shop")).temporary
+
+    play(story)
+
+
+@pytest.mark.parametrize("old", ["the answering host", "another host"])
+def test_a_vm_with_a_generation_id_stays_out_of_a_site_of_release_0_4(play, monkeypatch, old):
+    async def story(history):
+        describe, generation_id = Crossings.describe, str(UUID(int=1))
+        monkeypatch.setattr(
+            Crossings, "describe", lambda *it: replace(describe(*it), generation_id=generation_id)
+        )
+        if old == "another host":
+            monkeypatch.setattr(admission, "all_upgraded", AsyncMock(return_value=False))
+        else:
+            monkeypatch.setattr(admission, "Accepted", lambda host, *_: Accepted(host))
+        try:
+            error = (await history.agent("paris").call(requests.Migrate("shop.db", "lyon"))).error
+        except Refused as refusal:
+            error = refusal.message
+        assert "cannot keep the generation ID" in error
+        await history.wait(120.0)
+        await history.only_in("paris")
 
     play(story)
 

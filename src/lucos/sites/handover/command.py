@@ -40,6 +40,7 @@ from lucos.model.vm.durability import standby_of
 from lucos.model.vm.near import site_in
 from lucos.model.vm.volume import may_be_volume
 from lucos.sites.copies.approval import approve_or_warn, standby_after_move
+from lucos.sites.handover.admission import lacks_generation_ids
 from lucos.sites.handover.arrival import brings_quota
 from lucos.sites.handover.departure import describe, is_as_recorded
 from lucos.sites.shared.quotas import follow_usage
@@ -297,6 +298,8 @@ class SiteMigration:
         self._check_ve(whole, owners_of(parts) | {vm.spec.id: self._target for vm in vms})
         for site in (site for site, part in parts.items() if not part.moves_whole):
             _check_earlier_release(site, departures)
+            if site == self._target and (newer := [vm.spec.id for vm in vms if vm.spec.generation_id]):
+                raise lacks_generation_ids(site, newer[0])
         copies = await check_members(context, whole, source)
         if parts[self._target].moves_whole:
             check = CheckPart(whole, vms, self._site, self._host, self._request.force)
