@@ -12,10 +12,11 @@ from lucos.common.errors import InputError
 from lucos.environments.backups.contents import without_network
 from lucos.environments.vefile.reader import parse_ve
 from lucos.environments.vefile.recorded import current_text
+from lucos.hypervisors.libvirt.xml.addresses import with_addresses
 from lucos.hypervisors.libvirt.xml.domain import domain_xml, mac_of_device
-from lucos.hypervisors.libvirt.xml.nic_slots import with_nic_slots
 from lucos.model.vm.fields import SETTINGS
 from lucos.model.vm.nics import slots_by_mac
+from lucos.model.vm.slot import Slot
 
 GATE = """
 [ve]
@@ -34,12 +35,13 @@ slot = 18
 SLOTS = {"00:50:56:00:00:01": 19, "00:50:56:00:00:02": 18}
 
 
-def test_a_nic_takes_its_slot_from_another_device() -> None:
-    (vm,) = parse_ve(GATE).vms
-    xml = domain_xml(vm, "0" * 32, "tcg", Path("log"), Path("socket"))
-    xml = xml.replace("</rng>", "<address type='pci' bus='0x00' slot='0x12'/></rng>")
-    placed = ElementTree.fromstring(with_nic_slots(xml, vm)).findall("devices/*[address]")
-    assert {mac_of_device(it): int(it.findall("address")[0].attrib["slot"], 16) for it in placed} == SLOTS
+@pytest.mark.parametrize("recorded", [(), (("rng", Slot("pci", 15)),)])
+def test_a_nic_gets_its_slot_even_from_another_device(recorded: tuple[tuple[str, Slot], ...]) -> None:
+    vm = replace(parse_ve(GATE).vms[0], slots=recorded)
+    xml = with_addresses(domain_xml(vm, "0" * 32, "tcg", Path("log"), Path("socket")), vm)
+    nics = ElementTree.fromstring(xml).findall("devices/interface")
+    assert {mac_of_device(it): int(it.findall("address")[0].attrib["slot"], 16) for it in nics} == SLOTS
+    assert xml.count('slot="0x12"') == 1
 
 
 def test_slots_stay_with_their_nics_in_a_rewritten_file() -> None:

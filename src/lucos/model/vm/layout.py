@@ -18,8 +18,8 @@ from msgspec.structs import replace
 
 from lucos.model.entities import VmSpec
 from lucos.model.vm.data_disk import DataDisk
-from lucos.model.vm.hardware import Hardware
-from lucos.model.vm.nics import VE_NIC, nics_of
+from lucos.model.vm.hardware import NIC_SLOTS, Hardware
+from lucos.model.vm.nics import VE_NIC, nics_of, slots_by_mac
 from lucos.model.vm.slot import Bus, Slot
 
 Layout = dict[str, Slot]
@@ -76,7 +76,7 @@ def with_disks(vm: VmSpec, disks: Iterable[DataDisk], running: VmSpec | None = N
 def _parts(spec: VmSpec) -> tuple[object, ...]:
     """All that a layout depends on. Comparing it is much faster than laying out a large VE."""
     devices = spec.links, spec.disks, spec.devices, bool(spec.interface), bool(spec.cloud_init), spec.cdroms
-    return spec.slots, spec.hardware, spec.image_hardware, devices
+    return spec.slots, spec.nic_slots, spec.hardware, spec.image_hardware, devices
 
 
 def _hardware_of(spec: VmSpec) -> Hardware:
@@ -89,6 +89,8 @@ def passed_in(names: Iterable[str]) -> list[str]:
 
 def _first_layout(spec: VmSpec, passed: Sequence[str]) -> Layout:
     hardware = _hardware_of(spec)
+    if _named_slots(spec, hardware):
+        return _next_layout(spec, hardware, [], passed)
     drives = _in_order(_drive_names(spec, hardware), "drive")
     names = _pci_names(spec, hardware, drives, passed)
     bridged = []
@@ -100,13 +102,19 @@ def _first_layout(spec: VmSpec, passed: Sequence[str]) -> Layout:
     return _in_order(names, "pci") | _in_order(bridged, "bridge") | drives
 
 
+def _named_slots(spec: VmSpec, hardware: Hardware) -> Layout:
+    """The NICs that the VE file places. On q35, any port can have the number that it names."""
+    numbers, named = NIC_SLOTS["pc"], slots_by_mac(spec) if hardware.machine == "pc" else {}
+    return {nic_name(spec, mac): Slot("pci", numbers.index(it)) for mac, it in named.items() if it in numbers}
+
+
 def _in_order(names: Iterable[str], bus: Bus) -> Layout:
     return {name: Slot(bus, number) for number, name in enumerate(names)}
 
 
 def _next_layout(spec: VmSpec, hardware: Hardware, known: Iterable[Layout], passed: Sequence[str]) -> Layout:
     """The first of the `known` layouts has priority."""
-    had = [entry for layout in known for entry in layout.items()]
+    had = [entry for layout in (_named_slots(spec, hardware), *known) for entry in layout.items()]
     on_drives = [(name, it) for name, it in had if it.bus == "drive" and it.number < len(DRIVE_LETTERS)]
     on_pci = [(name, it) for name, it in had if it.bus != "drive"]
     drives = _assign(_drive_names(spec, hardware), on_drives, "drive")

@@ -33,7 +33,8 @@ def with_addresses(xml: str, spec: VmSpec) -> str:
     elif ports and BRIDGE in layout:
         add_controllers(domain, [ROOT_PORT] * (ports + 1))  # as libvirt does
     elif not ports and last >= len(_PC_SLOTS):  # libvirt adds a bridge for the others, which needs a slot
-        layout = {name: it for name, it in layout.items() if spec.slots and it.number < len(_PC_SLOTS) - 1}
+        is_kept = spec.slots or spec.nic_slots
+        layout = {name: it for name, it in layout.items() if is_kept and it.number < len(_PC_SLOTS) - 1}
     bridge = _Q35_BRIDGE if ports else _PC_BRIDGE
     built_in = ["sata:0"] if ports else []
     add_controllers(domain, [*built_in, *(bridge if name == BRIDGE else name for name in layout)])

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from typing import Any
 from xml.etree import ElementTree
-from xml.etree.ElementTree import Element, SubElement
+from xml.etree.ElementTree import Element
 
 from lucos.actors.crossing import Machine
 from lucos.hypervisors.libvirt.xml.addresses import ROOT_PORT, add_controllers, set_address
+from lucos.hypervisors.libvirt.xml.board import add_arguments
 from lucos.hypervisors.libvirt.xml.domain import mac_of_device, spec_of_domain
 from lucos.model.vm.nics import nics_of
 
-_QEMU = "{http://libvirt.org/schemas/domain/qemu/1.0}"
 _BUSES = ("pci", "drive")
 
 
@@ -39,9 +39,7 @@ def arrival_xml(xml: str, machine: Machine) -> str:
     for name, device in _devices(domain).items():
         if name in machine.addresses:
             set_address(device, {str(part): value for part, value in machine.addresses[name].items()})
-    (arguments,) = domain.findall(f"{_QEMU}commandline") or [SubElement(domain, f"{_QEMU}commandline")]
-    for value in ("-incoming", "defer"):
-        SubElement(arguments, f"{_QEMU}arg", value=value)
+    add_arguments(domain, "-incoming", "defer")
     return ElementTree.tostring(domain, "unicode")
 
 
