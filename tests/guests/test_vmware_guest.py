@@ -50,7 +50,7 @@ def single_driver_initrds(work: Path, sh: Callable[..., str]) -> None:
         until mount -t ext4 /dev/sd?2 /root; do sleep 1; done
         cd /root
         for each in devtmpfs:dev proc:proc tmpfs:run sysfs:sys; do mount -t ${each%:*} none ${each#*:}; done
-        export PATH=/usr/sbin:/usr/bin
+        export PATH=/usr/sbin:/usr/bin SYSTEMD_IGNORE_CHROOT=1
         cp /busybox /interfaces run
         chroot . /bin/sh -c 'modprobe -a virtio_pci virtio_console; /lib/systemd/systemd-udevd -d
             modprobe vmxnet3; udevadm settle; mkdir -p /etc/network/if-pre-up.d /etc/network/if-up.d
@@ -119,9 +119,7 @@ def test_it_boots_answers_at_its_static_address_and_migrates(
     assert {"ens161", "ens192"} < {*lab.sh("udevadm settle; ls /sys/class/net").split()}
 
     disks = (f"--disk={lab.name}-{driver[0]}{number}=1g" for number in range(2))
-    pending = "luc reboot" in lab.luc("set", lab.ve, *disks)
-    assert pending == (driver != "vmw_pvscsi")
-    if pending:
-        lab.luc("reboot", lab.ve)
+    assert "has no hotplug" in lab.luc("set", lab.ve, *disks)
+    lab.luc("reboot", lab.ve)
     wait_until(lambda: "sdc" in lab.sh("ls /sys/block"), PATIENCE_S, "the new disks")
     wait_until(lambda: answers(lab), PATIENCE_S, "the last answer")

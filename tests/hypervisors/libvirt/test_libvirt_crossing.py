@@ -24,7 +24,7 @@ from lucos.control.federation.link import FramedStream
 from lucos.hypervisors.conformance import VM, Client
 from lucos.hypervisors.libvirt.crossing import transfer
 from lucos.lab.campaign.observer import Ledger
-from lucos.model import Boot, DataDisk, Hardware, Kill, Pause, Resume, Suspend, Unpause, VmState
+from lucos.model import Boot, DataDisk, Hardware, Kill, LanLink, Pause, Resume, Suspend, Unpause, VmState
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow]
 
@@ -152,6 +152,18 @@ def test_the_memory_crosses_through_an_outage(play):
         await cells.decide("h2", "slow")
         await cells.more_flushes()
         assert not cells.outage_s
+
+    play(scenario)
+
+
+def test_the_devices_of_vmware_cross(play):
+    async def scenario(cells, client):
+        hardware = Hardware(disk_bus="pvscsi", card_model="vmxnet3")
+        nic = LanLink("", mac="00:50:56:00:00:01")
+        spec = await client.boot(hardware=hardware, cards=(nic,), nic_slots=(0, 192))
+        await cells.transfer(spec, "h1", "vmware")
+        await cells.decide("h2", "vmware")
+        assert (await client.sample("h2"))[VM].state is VmState.RUNNING
 
     play(scenario)
 

@@ -15,8 +15,8 @@ DiskBus = Literal["virtio", "scsi", "sata", "pvscsi", "lsi-sas"]
 NicModel = Literal["virtio", "e1000e", "vmxnet3"]
 BIOS_ONLY_BUSES = ("pvscsi", "lsi-sas")
 """Debian's OVMF has no drivers for them."""
-COLD_BUSES = {"sata": "SATA", "lsi-sas": "LSI SAS"}
-"""The buses without hotplug, with their names in messages."""
+COLD_BUSES = {"sata": "SATA", "lsi-sas": "LSI SAS", "pvscsi": "PVSCSI"}
+"""The buses without hotplug, with their names in messages. A migration loses the hotplug ring of PVSCSI."""
 NIC_SLOTS = {"pc": range(3, 32), "q35": range(1, 8192)}
 """The slot numbers that a NIC can have on each machine."""
 Clock = Literal["utc", "local"]
