@@ -91,6 +91,6 @@ def test_only_a_failover_to_older_data_changes_it(
 
 
 def test_there_is_none_beside_an_earlier_release(ids: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(manager, "all_upgraded", AsyncMock(return_value=False))
+    monkeypatch.setattr(manager, "all_sites_upgraded", AsyncMock(return_value=False))
     Story()
     assert ids == [""]

@@ -11,12 +11,17 @@ from lucos.registry.client import Caller, records
 from lucos.registry.encoding import value_of
 
 MEMBER_PREFIX = "member/"
+CONFIRMED_PREFIX = "sites/confirmed/"
 UPGRADED = "0.5.0"
 
 
 class _Reported(Struct, frozen=True):
     witness: bool | UnsetType = UNSET
     release: str | UnsetType = UNSET
+
+
+class _Confirmed(Struct, frozen=True):
+    upgraded: bool = False
 
 
 def release_of(release: str | UnsetType, witness: bool | UnsetType) -> str:
@@ -40,3 +45,9 @@ async def count_hosts(caller: Caller, seen: Sized) -> int:
 async def all_upgraded(caller: Caller) -> bool:
     """Whether no host of 0.4.0 remains. From then on, none can join."""
     return not await hosts_before(caller, UPGRADED)
+
+
+async def all_sites_upgraded(caller: Caller) -> bool:
+    """Whether `all_upgraded` holds here, and each autonomous site that ever answered has reported it."""
+    others = (value_of(record, _Confirmed) for record in await records(caller, CONFIRMED_PREFIX))
+    return all(site.upgraded for site in others) and await all_upgraded(caller)

@@ -56,6 +56,7 @@ from lucos.control.queries.trackers import lineages_of, survey_of
 from lucos.environments.accounts import ACCOUNTS
 from lucos.model.vm.exposure import Exposure
 from lucos.networks.settings import OTHER_SITES
+from lucos.registry.releases import all_upgraded
 from lucos.sites.copies.lag import lags_of, with_lags
 from lucos.sites.networks.ranges import ranges_of
 from lucos.sites.reachability import PROBE, answer_probe, probe
@@ -92,11 +93,12 @@ class Query(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True):
-    """`summary` is empty if it has the query's digest."""
+    """`summary` is empty if it has the query's digest. `upgraded`: no host of the cell runs 0.4.0."""
 
     summary: Packed
     age_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = 0.0
     entries: Annotated[tuple[Entry, ...], msgspec.Meta(max_length=ENTRIES_MAX)] = ()
+    upgraded: bool = False
 
 
 async def summarise(
@@ -153,12 +155,16 @@ def _fault_keys(faults: Iterable[Fault]) -> set[tuple[str, str, float]]:
 async def _store(
     agent: AgentContext, name: str, report: Report, faults: tuple[Fault, ...], digest: bytes = b""
 ) -> None:
-    """Ignores a report that a newer one has overtaken."""
+    """Ignores a report that a newer one has overtaken. An upgrade is final, even for a stolen site."""
     heard_s = unix_s() - report.age_s
     new = Confirmed(digest_of(report.summary) if report.summary else digest, heard_s, faults)
+
+    def confirmed(old: Confirmed | None) -> Confirmed:
+        return replace(_newer(new, old), upgraded=report.upgraded or bool(old and old.upgraded))
+
     if report.summary:
         await SUMMARIES.update(agent, name, partial(_newer, Received(report.summary, heard_s)))
-    await CONFIRMED.update(agent, name, partial(_newer, new))
+    await CONFIRMED.update(agent, name, confirmed)
 
 
 def _newer(new: Heard, old: Heard | None) -> Heard:
@@ -227,6 +233,7 @@ class SiteExchange(Controller):
         self._ranges_revision = -1
         self._lost: set[str] = set()
         self._summary, self._packed = Summary(), b""
+        self._upgraded = False
         self._summarised_s = self._changed_s = -inf
         self._summarising = asyncio.Lock()
         self._rows, self._listed_s, self._listing = b"", -inf, asyncio.Lock()
@@ -282,7 +289,8 @@ class SiteExchange(Controller):
             await self._refresh()
             if (news := self._news) == self._told:
                 return
-            self._told, report = None, Report(self._packed, now_s() - self._summarised_s)
+            self._told = None
+            report = Report(self._packed, now_s() - self._summarised_s, upgraded=self._upgraded)
             with suppress(Refused):  # by release 0.4.0, which only asks
                 if not await self._sites.call(self._sites.primary, NEWS, report, bool):
                     return
@@ -348,6 +356,7 @@ class SiteExchange(Controller):
             if summary is not previous or _fault_keys(summary.faults) != _fault_keys(faults):
                 summary = await self._with_backup_troubles(replace(summary, faults=faults))
                 self._summary, self._packed, self._changed_s = summary, pack(summary), now_s()
+            self._upgraded = await all_upgraded(self._agent)
             self._summarised_s = now_s()
 
     async def _report(self, peer: str, query: Query) -> Report:
@@ -364,4 +373,4 @@ class SiteExchange(Controller):
             or (not known >> cell.number & 1 and sites.primary in (sites.name, name))
         ]
         packed = b"" if query.digest == digest_of(self._packed) else self._packed
-        return Report(packed, now_s() - self._summarised_s, tuple(news[:ENTRIES_MAX]))
+        return Report(packed, now_s() - self._summarised_s, tuple(news[:ENTRIES_MAX]), self._upgraded)

@@ -43,7 +43,7 @@ from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.redundancy import is_temporary
 from lucos.model.vm.volume import LEGACY_SEALS_MAX, token_of
-from lucos.registry.releases import all_upgraded
+from lucos.registry.releases import all_sites_upgraded, all_upgraded
 from lucos.resources.leases import end_here
 from lucos.resources.messages import (
     ENVIRONMENTS,
@@ -296,11 +296,11 @@ class VolumeManager(Actor):
                     lambda _, how: self.world.send(sender, UnderWay(request.call_id, how)),
                 )
                 action.slept = opening.slept
-                self._all_upgraded = self._all_upgraded or await all_upgraded(self._calls)
+                self._all_upgraded = self._all_upgraded or await all_sites_upgraded(self._calls)
                 if request.memory:
                     volumes = await opening.open_memory(request.memory, new=not sources)
                 volumes |= await opening.open(sources)
-                if not self._all_upgraded:  # 0.4.0 cannot restore memory that has a generation ID
+                if not self._all_upgraded:  # 0.4.0 cannot load memory that has a generation ID
                     volumes = {name: replace(it, generation_share="") for name, it in volumes.items()}
                 action.givers = {it: volumes[it].source for it in sources if volumes[it].source}
             else:

@@ -15,6 +15,7 @@ from lucos.common.errors import Refused
 from lucos.control.agent import AgentContext
 from lucos.control.federation.directory import DIRECTORY, SITES_MAX, record_name
 from lucos.control.federation.link import decode
+from lucos.registry.releases import CONFIRMED_PREFIX
 from lucos.registry.table import Table
 
 ROWS_MAX = 2000
@@ -80,6 +81,7 @@ class Confirmed(msgspec.Struct, frozen=True):
     digest: bytes
     heard_s: float
     faults: tuple[Fault, ...] = ()
+    upgraded: bool = False
 
 
 class Outage(msgspec.Struct, frozen=True):
@@ -103,7 +105,7 @@ class State(msgspec.Struct, frozen=True):
 
 SUMMARIES = Table("sites/summary/", Received)
 EXCHANGER = Table("sites/exchanger", bytes)
-CONFIRMED = Table("sites/confirmed/", Confirmed)
+CONFIRMED = Table(CONFIRMED_PREFIX, Confirmed)
 OUTAGES = Table("sites/outage/", Outage)
 
 
