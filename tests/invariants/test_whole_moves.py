@@ -285,6 +285,17 @@ def test_a_vm_with_a_generation_id_stays_out_of_a_site_of_release_0_4(play, monk
     play(story)
 
 
+def test_a_site_of_release_0_4_gets_no_vm_whose_nic_it_would_move(play, monkeypatch):
+    async def story(history):
+        monkeypatch.setattr(spans, "all_upgraded", AsyncMock(side_effect=lambda it: it.sites.name != "lyon"))
+        for request in (requests.Migrate("shop", "lyon"), requests.AddSite("shop", "lyon")):
+            with pytest.raises(Refused, match="nic_slots needs"):
+                await history.agent("paris").call(request)
+        await history.only_in("paris")
+
+    play(story, SHOP.replace('"web"', '"web"\ncard = [{ slot = 18 }]'))
+
+
 def test_a_failed_move_adds_no_site_to_a_permanent_span(play, monkeypatch):
     async def story(history):
         paris = history.agent("paris")

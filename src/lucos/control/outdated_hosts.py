@@ -39,8 +39,7 @@ async def refuse_newer_settings(agent: AgentContext, vms: Sequence[VmSpec]) -> N
     for row in SETTINGS:
         vm = next(filter(row.is_new_in, vms), None) if row.since else None
         if vm and (older := await agent.roster.older_than(row.since)):
-            what = f'{row.name} = "{row.value_in(vm)}"' if row.new_values else row.name
-            why = f"{what} needs LUC OS {row.since} on all hosts, but it is older on {listed(older, 3)}"
+            why = f"{row.requirement(vm)}, but it is older on {listed(older, 3)}"
             raise Refused(why, hint=f"run luc cluster upgrade first, or leave {row.name} out")
 
 

@@ -97,6 +97,10 @@ class Setting(NamedTuple):
         value = self.value_in(vm)
         return value in self.new_values if self.new_values else value is not None
 
+    def requirement(self, vm: VmSpec) -> str:
+        what = f'{self.name} = "{self.value_in(vm)}"' if self.new_values else self.name
+        return f"{what} needs LUC OS {self.since} on all hosts"
+
 
 def _hardware(name: str, owners: Owners, kind: Any = None, option: Option | None = None) -> Setting:
     return Setting(name, Changes.RESTART, owners, kind, option, record=Hardware)

@@ -217,7 +217,7 @@ class SiteMigration:
         whole = await self._whole(parts, {home: await ask(context, home, DescribePart(self._name, ()))})
         whole = with_span(whole, temporary=False)
         check_divisible(whole, owners_of(parts))
-        await copy_images(context, await check_members(context, whole, home), home)
+        await copy_images(context, await check_members(context, whole, parts, home), home)
         await self._record(whole, parts, home, {})
         return [*parts]
 
@@ -300,7 +300,7 @@ class SiteMigration:
             _check_earlier_release(site, departures)
             if site == self._target and (newer := [vm.spec.id for vm in vms if vm.spec.generation_id]):
                 raise lacks_generation_ids(site, newer[0])
-        copies = await check_members(context, whole, source)
+        copies = await check_members(context, whole, parts, source)
         if parts[self._target].moves_whole:
             check = CheckPart(whole, vms, self._site, self._host, self._request.force)
             hosts = await ask(context, self._target, check)

@@ -234,7 +234,7 @@ async def _draft(
     layout = LayOut(0, ve, known, min(part.mtu for part in parts.values()), dry_run)
     whole = next_revision(await laid_out(context, layout), parts, owners)
     whole = replace(whole, span=parts[here].span) if local else whole
-    copies = await check_members(context, whole)
+    copies = await check_members(context, whole, parts)
     forced = {site: tuple(vm for vm in reimage if owners.get(vm) == site) or UNSET for site in parts}
     proposals = await ask_each(context, {site: PlanPart(whole, keep_stopped, forced[site]) for site in parts})
     settings = [] if local else [*_settings(span, ve, parts)]

@@ -10,8 +10,9 @@ from lucos.common.errors import Refused, UnknownObject
 from lucos.control.context import Context
 from lucos.environments.records.spans import part_of
 from lucos.model import VirtualEnvironment
+from lucos.model.vm.fields import SETTINGS, Changes
 from lucos.model.vm.volume import may_be_volume
-from lucos.sites.spans.coordinator import ask, ask_each
+from lucos.sites.spans.coordinator import Parts, ask, ask_each
 
 Copies = list[tuple[str, str]]
 """Pairs of a site and an image."""
@@ -27,9 +28,21 @@ async def missing_images(context: Context, ve: VirtualEnvironment) -> list[str]:
     return missing
 
 
-async def check_members(context: Context, whole: VirtualEnvironment, source: str = "") -> Copies:
+def _check_older_site(site: str, whole: VirtualEnvironment) -> None:
+    """Release 0.4.0 would drop the settings that it does not know, and so give a guest other hardware."""
+    for row in (it for it in SETTINGS if it.since and it.changes is Changes.RESTART):
+        for vm in filter(row.is_new_in, whole.vms):
+            why = f"{vm.id}: {row.requirement(vm)}, but it is older in {site}"
+            raise Refused(why, hint=f"run luc cluster upgrade in {site}")
+
+
+async def check_members(
+    context: Context, whole: VirtualEnvironment, parts: Parts, source: str = ""
+) -> Copies:
     """Have each member check that it can take the VE. Returns the images to copy from `source`, or here."""
     source, sites, copies = source or context.agent.sites.name, whole.sites or {}, []
+    for site in (site for site, part in parts.items() if not part.moves_whole):
+        _check_older_site(site, whole)
     missing = await ask_each(context, dict.fromkeys(sites, RecordPart(whole, dry_run=True)))
     for site in sorted(sites.keys() - {source}):
         for image in sorted(images_in(whole.vms).intersection(missing[site])):

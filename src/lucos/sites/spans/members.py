@@ -55,7 +55,7 @@ async def add_member(context: Context, name: str, site: str) -> Span:
         raise Refused(f"this site has no description of {vm}", hint="luc apply with sites joins the parts")
     check_divisible(whole, owners)
     whole = with_span(next_revision(whole, parts, owners), temporary=False)
-    await copy_images(context, await check_members(context, whole))
+    await copy_images(context, await check_members(context, whole, parts))
     async with changing(context, whole, parts, SpanChange.ADD_SITE):
         await finish(context, whole)
     return await _existing(context, name)
