@@ -15,6 +15,7 @@ from lucos.environments.vefile.recorded import current_text
 from lucos.hypervisors.libvirt.xml.addresses import with_addresses
 from lucos.hypervisors.libvirt.xml.domain import domain_xml, mac_of_device
 from lucos.model.vm.fields import SETTINGS
+from lucos.model.vm.layout import layout_of, with_slots_of
 from lucos.model.vm.nics import slots_by_mac
 from lucos.model.vm.slot import Slot
 
@@ -42,6 +43,12 @@ def test_a_nic_gets_its_slot_even_from_another_device(recorded: tuple[tuple[str,
     nics = ElementTree.fromstring(xml).findall("devices/interface")
     assert {mac_of_device(it): int(it.findall("address")[0].attrib["slot"], 16) for it in nics} == SLOTS
     assert xml.count('slot="0x12"') == 1
+
+
+def test_a_new_nic_comes_after_those_with_a_slot() -> None:
+    (old,), (new,) = parse_ve(GATE).vms, parse_ve(f'{GATE}[[vm.card]]\nmac = "00:50:56:00:00:03"').vms
+    layout = layout_of(with_slots_of(old, new, old))
+    assert layout["nic:00:50:56:00:00:03"].number > layout["nic:00:50:56:00:00:01"].number
 
 
 def test_slots_stay_with_their_nics_in_a_rewritten_file() -> None:

@@ -13,6 +13,7 @@ from lucos.model import VmSpec
 from lucos.model.ve.changes import Change
 from lucos.model.vm.durability import OTHER_SITE, REPLICATED
 from lucos.model.vm.fields import VM_FIELDS, Changes
+from lucos.model.vm.nics import slots_by_mac
 
 TEXT_MAX = 200
 Settings = Mapping[str, Any]
@@ -80,7 +81,7 @@ def _host_loss(vm: VmSpec) -> Settings:
 _SETTINGS: dict[str, Callable[[VmSpec], Settings]] = {
     "lan": _nics,
     "cards": _nics,
-    "nic_slots": lambda vm: {f"slot of NIC {n}": it for n, it in enumerate(vm.nic_slots or ()) if it},
+    "nic_slots": lambda vm: {f"slot of {mac}": slot for mac, slot in slots_by_mac(vm).items()},
     "interface": _interface,
     "cloud_init": _cloud_init,
     "waits_for_host": _host_loss,

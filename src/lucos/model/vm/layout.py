@@ -28,6 +28,7 @@ DRIVE_LETTERS = [letter for letter in ascii_lowercase if letter not in "abef"]
 """By drive slot. The letter is the bus position: b is for cloud-init, e and f are for CDs."""
 _DRIVES_PER_CONTROLLER = {"scsi": 7, "sata": 6}
 _FIXED_CONTROLLERS = {"pvscsi": 2, "lsi-sas": 3}
+_FIRST_NIC_MAX = 19  # pc has ten slots from there on
 
 
 def nic_name(spec: VmSpec, mac: str) -> str:
@@ -114,7 +115,8 @@ def _in_order(names: Iterable[str], bus: Bus) -> Layout:
 
 def _next_layout(spec: VmSpec, hardware: Hardware, known: Iterable[Layout], passed: Sequence[str]) -> Layout:
     """The first of the `known` layouts has priority."""
-    had = [entry for layout in (_named_slots(spec, hardware), *known) for entry in layout.items()]
+    named = _named_slots(spec, hardware)
+    had = [entry for layout in (named, *known) for entry in layout.items()]
     on_drives = [(name, it) for name, it in had if it.bus == "drive" and it.number < len(DRIVE_LETTERS)]
     on_pci = [(name, it) for name, it in had if it.bus != "drive"]
     drives = _assign(_drive_names(spec, hardware), on_drives, "drive")
@@ -124,10 +126,13 @@ def _next_layout(spec: VmSpec, hardware: Hardware, known: Iterable[Layout], pass
     if BOOT in names and BOOT not in dict(on_pci):
         on_pci = [(name, it) for name, it in on_pci if name != SEED]
     # With a hot-plugged disk, libvirt may put a controller in the first free slot. NICs are plugged later.
-    return _assign(sorted(names, key=lambda name: kind_of(name) == "nic"), on_pci, "pci") | drives
+    names.sort(key=lambda name: kind_of(name) == "nic")
+    # Names such as eth0 follow the order of the slots, so new NICs come after the named ones.
+    last_named = max((slot.number for slot in named.values()), default=0)
+    return _assign(names, on_pci, "pci", first_nic=min(last_named, _FIRST_NIC_MAX)) | drives
 
 
-def _assign(names: Sequence[str], had: Sequence[tuple[str, Slot]], bus: Bus) -> Layout:
+def _assign(names: Sequence[str], had: Sequence[tuple[str, Slot]], bus: Bus, first_nic: int = 0) -> Layout:
     layout: Layout = {}
     for name, slot in had:
         if name in names and name not in layout and slot not in layout.values():
@@ -138,6 +143,8 @@ def _assign(names: Sequence[str], had: Sequence[tuple[str, Slot]], bus: Bus) -> 
         replaced = [slot for _, slot in had if slot not in taken]
         # Linux names virtio disks in the order of their slots, and may boot from /dev/vda.
         first = layout[BOOT].number if BOOT in layout and kind_of(name) in (SEED, "disk") else 0
+        if kind_of(name) == "nic":
+            first = first_nic
         free = (Slot(bus, number) for number in count(first) if Slot(bus, number) not in taken)
         layout[name] = replaced[0] if replaced else next(free)
     return {name: layout[name] for name in names}

@@ -102,8 +102,18 @@ def import_(
         print(one_line(f"imported {image.name}: {size(read.size_bytes)}, from {source}"))
         notes += [one_line(f"left out: snapshot {each} of {source}") for each in read.snapshots]
         notes += [one_line(f"warning: {read.warning}")] if read.warning else []
+    notes += [
+        with_site(f"add the missing LAN: luc lan add {it} --interface NAME") for it in _missing_lans(vm)
+    ]
     unused = "; its last lines name the settings that were not used" if machine.unused else ""
     print(*notes, f"wrote {target}{unused}", with_site(f"luc run {target} starts the VM"), sep="\n")
+
+
+def _missing_lans(vm: VmSpec) -> list[str]:
+    with suppress(LucError):  # importing needs no agent
+        if vm.lan_names:
+            return sorted({*vm.lan_names} - {lan.name for lan in Client("").call(requests.Lans())})
+    return []
 
 
 def _name(own: str, asked: str) -> str:

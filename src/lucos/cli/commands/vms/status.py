@@ -205,6 +205,7 @@ def _info_lines(found: Info) -> list[str]:
     if found.spec:
         pairs |= _spec_facts(found.spec)
     pairs |= {_LABELS.get(key, key): fact(value) for key, value in found.facts.items()}
+    pairs["notes"] = " ".join(pairs.get("notes", "").split())
     if pairs.get("degraded"):
         pairs.pop("replicated to", None)  # it would read as safe
     if found.kind == "ve" and len(found.vms) == 1:
