@@ -64,9 +64,9 @@ class Server:
             "cpu": "EPYC,+svm,+npt,+cmp-legacy",
             "m": "4096",
             "uuid": f"00000000-0000-4000-8000-{self.number:012}",
-            "kernel": folder / "vmlinuz",
-            "initrd": folder / "initrd.img",
-            "append": f"{self.kernel_options} systemd.hostname={self.name} address={self.address}/24",
+            **self.boot_options(
+                f"{self.kernel_options} systemd.hostname={self.name} address={self.address}/24"
+            ),
             "action": "reboot=shutdown",
             # This machine's page cache stands for the drive: it outlasts the end of QEMU.
             "drive": f"file={disk},if=virtio,cache=unsafe",
@@ -83,6 +83,10 @@ class Server:
         self._log_in(self._qemu)
         Thread(target=_hang_up, args=(self._qemu, self._login), daemon=True).start()
         self.sh("systemctl is-system-running --wait || true")
+
+    def boot_options(self, command_line: str) -> dict[str, object]:
+        folder = self.rack.folder
+        return {"kernel": folder / "vmlinuz", "initrd": folder / "initrd.img", "append": command_line}
 
     def _log_in(self, qemu: subprocess.Popen[bytes]) -> None:
         """Open the one ssh connection that all commands share."""

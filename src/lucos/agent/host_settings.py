@@ -12,7 +12,7 @@ from lucos.resources.host.settings import HostSettings
 
 
 def host_settings(config: AgentConfig, platform: Platform) -> HostSettings:
-    most, available = capacity(config.host, machine())
+    most, available = capacity(config.host, machine(platform))
     return HostSettings(
         capacity=most,
         room=available,
@@ -33,7 +33,9 @@ def host_settings(config: AgentConfig, platform: Platform) -> HostSettings:
     )
 
 
-def machine() -> Resources:
+def machine(platform: Platform) -> Resources:
+    if platform.cpus:
+        return Resources(100.0 * platform.cpus, platform.memory_mib)
     pages, page_bytes = os.sysconf("SC_PHYS_PAGES"), os.sysconf("SC_PAGE_SIZE")
     return Resources(100.0 * (os.cpu_count() or 1), pages * page_bytes / 2**20)
 

@@ -26,7 +26,7 @@ from lucos.model.names import spelled
 from lucos.model.rules.script import uses_names
 from lucos.model.tags import has_tags
 from lucos.model.vm.counted import DEVICE, count_text, has_devices
-from lucos.model.vm.features import lacked_feature
+from lucos.model.vm.features import FENCING, lacked_feature
 from lucos.model.vm.near import site_in
 from lucos.model.vm.tuning import TUNING_HINTS
 from lucos.resources.messages import VmView
@@ -291,6 +291,14 @@ def check_pools(survey: Surveyed, vm: VmSpec, running: Instance | None = None) -
         if why := pool_shortage(survey.snapshots[running.node].node, vm, moving_mib if together else {}):
             hint = f"luc pool ls shows the pools; luc migrate {vm.id} HOST moves the VM first"
             raise Refused(f"{vm.id} runs on {running.node}, which lacks {why}", hint=hint)
+
+
+def check_fenceable(survey: Surveyed, vm: VmSpec, running: Instance | None) -> None:
+    """Raise `Refused` if a VM is to get a lease on a host that could not stop it."""
+    host = survey.snapshots.get(running.node or "") if running else None
+    if host and lacked_feature(host.node.platform, vm) == FENCING:
+        hint = f"luc stop {vm.ve}, so that it can start on a host with libvirt"
+        raise Refused(f"{vm.id} needs {FENCING}, which the hypervisor of {host.node.name} lacks", hint=hint)
 
 
 def check_sites(survey: Surveyed, vms: Iterable[VmSpec]) -> None:

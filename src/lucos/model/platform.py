@@ -8,6 +8,8 @@ import msgspec
 
 HOST_CPU = "host"
 """The CPU model that stands for the physical CPU of the host on which the VM boots."""
+BARE_METAL = "bare-metal"
+"""The accelerator of a hypervisor that runs below the host's system, as Xen does."""
 
 # libvirt's CPU models, best first. All but the last two exceed x86-64-v2. A name without a version stands for
 # one early version, which old releases of libvirt know only by that name.
@@ -47,12 +49,13 @@ _VENDORS = {"AMD": ("EPYC", "Opteron", "athlon", "phenom", "AMD"), "Hygon": ("Dh
 class Platform(msgspec.Struct, frozen=True, omit_defaults=True):
     """One host's `cpu_models`, by libvirt's names, its newest `machine` type, and its `lans`.
 
-    `processor` identifies the physical CPU; `accel` is kvm or tcg. An empty `machine` means that the platform
-    is unknown: such a host accepts every CPU model and machine type.
+    `processor` identifies the physical CPU; `accel` is kvm, tcg or `BARE_METAL`. An empty `machine` means
+    that the platform is unknown: such a host accepts every CPU model and machine type.
 
     `driver` names a hypervisor other than libvirt. It is part of the machine type of its VMs, `DRIVER:TYPE`.
     `features` are those of `lucos.model.vm.features` that its hypervisor has; None means all.
     `cpu_flags` are the `MITIGATION_FLAGS` that it offers; None in a record of an earlier release.
+    `cpus` and `memory_mib` are what a bare-metal hypervisor has for guests; otherwise 0.
     """
 
     cpu_models: tuple[str, ...] = ()
@@ -63,11 +66,17 @@ class Platform(msgspec.Struct, frozen=True, omit_defaults=True):
     driver: str = ""
     features: tuple[str, ...] | None = None
     cpu_flags: tuple[str, ...] | None = None
+    cpus: int = 0
+    memory_mib: int = 0
 
     @property
     def vendor(self) -> str:
         """The CPU vendor that guests see, whatever their CPU model; "" under emulation, or if unknown."""
-        return _vendor(self.processor) if self.accel == "kvm" else ""
+        return _vendor(self.processor) if self.accel in ("kvm", BARE_METAL) else ""
+
+    def shows_processor(self, cpu_model: str) -> bool:
+        """Whether a guest with this CPU model sees the physical CPU."""
+        return cpu_model == HOST_CPU or (not cpu_model and self.accel == BARE_METAL)
 
     def keeps(self, machine: str) -> str:
         """The machine type for a guest that boots here: `machine`, or "" if it belongs to another driver."""
@@ -78,7 +87,7 @@ class Platform(msgspec.Struct, frozen=True, omit_defaults=True):
     ) -> str:
         """The first requirement of the guest that this host cannot meet; "" if there is none.
 
-        `processor` is the CPU of the guest's current host. It matters only for the CPU model "host". `vendor`
+        `processor` is the CPU of the guest's current host. It matters only if the guest sees it. `vendor`
         is the CPU vendor of the host that the guest's memory comes from: a kernel selects vendor-specific
         code at boot.
         """
@@ -91,7 +100,7 @@ class Platform(msgspec.Struct, frozen=True, omit_defaults=True):
             return f"the hypervisor {driver or 'libvirt'}"
         if vendor and self.vendor not in ("", vendor):
             return f"a processor from {vendor}"
-        if cpu_model == HOST_CPU and processor not in ("", self.processor):
+        if self.shows_processor(cpu_model) and processor not in ("", self.processor):
             return f"the processor {processor}"
         model, flags = split_cpu(cpu_model)
         if model not in ("", HOST_CPU, *self.cpu_models):

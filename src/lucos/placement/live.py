@@ -13,7 +13,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.common.plain import amount
-from lucos.model import HOST_CPU, Configuration, Constraint, Instance, Resources
+from lucos.model import Configuration, Constraint, Instance, Resources
 from lucos.model import Node as Host
 from lucos.model.lifecycle import HOLDING
 from lucos.model.migration_cost import (
@@ -297,9 +297,9 @@ def _unfit(configuration: Configuration) -> Iterator[Constraint]:
     alike: dict[tuple[str, str, bool, str, tuple[str, ...], str, object], list[Instance]] = {}
     for instance in instances:
         spec, here = instance.spec, nodes.get(instance.node or "")
-        own = here.platform.processor if here and spec.cpu_model == HOST_CPU else ""
+        own = here.platform.processor if here and here.platform.shows_processor(spec.cpu_model) else ""
         vendor = here.platform.vendor if here else spec.vendor
-        features = (instance.node is None, *features_of(spec)) if limited else ()
+        features = (instance.node is None, spec.leased, *features_of(spec)) if limited else ()
         key = (spec.cpu_model, spec.machine, "machine" in spec.unset, own, spec.lan_names, vendor, features)
         alike.setdefault(key, []).append(instance)
     for (cpu_model, machine, any_driver, own, lans, vendor, _), similar in alike.items():

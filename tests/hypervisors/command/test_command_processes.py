@@ -45,6 +45,8 @@ cd "${0%/*}"; [ $1 = watch ] || echo $1 >>calls
 case $1 in
     describe) echo '{"protocol": 1, "name": "sleeper", "user": "'$(id -un)'"}' ;;
     start) setsid sleep 600 & echo '{"pid": '$!'}' ;;
+    usage) echo '{"cpus": 64, "memory_mib": 9000000, "free_mib": 8000000, "cpu_times_s": {"shop.db": 7}}' ;;
+    clean) [ ! -e stuck ] ;;
     watch) printf '{"event": "%s"}\\n' watching loaded; exec sleep 600 ;;
 esac
 """
@@ -64,12 +66,13 @@ class Host:
         self.changes: SimpleQueue[str] = SimpleQueue()
         self.agents: list[Processes] = []
 
-    def agent(self, name: str = "sleeper") -> Processes:
+    def agent(self, name: str = "sleeper", *, bare_metal: bool = False) -> Processes:
         """A new one, as the last has died."""
         for earlier in self.agents:
             earlier.release()
         program, user = Program(self.settings.program), QemuUser(os.getuid(), os.getgid())
-        parts = self.settings, program, Described(1, name, abilities=("memory",)), "tcg", user, self.disks
+        described = Described(1, name, abilities=("memory",), bare_metal=bare_metal)
+        parts = self.settings, program, described, "tcg", user, self.disks
         self.agents.append(Processes(*parts, lambda *said: self.changes.put(said[2]), lambda *_: None))
         return self.agents[-1]
 
@@ -122,6 +125,32 @@ def test_the_watchdog_freezes_a_vm_without_a_lease_and_no_stranger_with_its_numb
         machines.next_state(Suspend(VM, "h1"))
     machines.kill(VM)
     assert not start_time_of(process.pid)
+
+
+def test_a_bare_metal_guest_has_the_hypervisor_s_memory_and_gets_no_lease(host: Host) -> None:
+    machines = host.agent(bare_metal=True)
+    with pytest.raises(Refused, match="needs fencing"):
+        machines.boot(SPEC, DISK, 0, "tcg")
+    machines.boot(replace(SPEC, leased=False, memory_mib=7_000_000), DISK, 0, "tcg")
+    with pytest.raises(Refused, match="needs fencing"):
+        machines.amend(VM, leased=True)
+    assert machines.sample(set(), set()).vms[0].cpu_time_s == 7
+
+
+def test_a_bare_metal_guest_runs_until_its_cleanup_succeeds(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("lucos.hypervisors.command.process._RETRY_S", 0.05)
+    (machines := host.agent(bare_metal=True)).boot(replace(SPEC, leased=False), DISK, 0, "tcg")
+    (stuck := host.folder / "stuck").touch()
+    try:
+        os.kill(machines.find(VM).pid, signal.SIGKILL)
+        wait_for(lambda: machines.sample(set(), set()).vms[0].trouble, PATIENCE_S, "a failed cleanup")
+        assert (host.change(), host.changes.empty(), machines.state(VM)) == ("started", True, VmState.RUNNING)
+        assert "program clean" in driver.running(host.settings)[VM]
+    finally:
+        stuck.unlink()
+    assert (host.change(), driver.running(host.settings)) == ("crashed", {})
 
 
 def move(host: Host, machines: Processes) -> None:

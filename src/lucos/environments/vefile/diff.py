@@ -14,6 +14,7 @@ from lucos.environments.backups.schedules import schedule_in
 from lucos.environments.machine_state import cold
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import (
+    check_fenceable,
     check_pools,
     check_seen,
     check_sites,
@@ -94,6 +95,8 @@ def difference(
     check_sizes(record, ve, {*here, *reimaged})
     for spec in (vm for vm in ve.vms if vm.id not in recorded or vm.pools != recorded[vm.id].pools):
         check_pools(survey, spec, here.get(spec.id))
+    for spec in ve.vms:
+        check_fenceable(survey, spec, here.get(spec.id))
     off = stopped if keep_stopped else set()
     if record.state in (VeState.SLEEPING, VeState.PAUSED):
         off = off.union(reimaged)

@@ -8,11 +8,14 @@ import pwd
 import re
 import shutil
 import socket
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from lucos.actors.ports import LAST, LEFT, Checkpoint, Perform
 from lucos.common.errors import EnvironmentMissing, LucError, Refused, Unreachable
@@ -22,6 +25,7 @@ from lucos.hypervisors.command.boards import check_buildable, features_in
 from lucos.hypervisors.command.guests import SocketGuests
 from lucos.hypervisors.command.handover import Arrivals
 from lucos.hypervisors.command.machines import Processes
+from lucos.hypervisors.command.meter import PERIOD_S, Meter
 from lucos.hypervisors.command.process import Process
 from lucos.hypervisors.command.program import Program
 from lucos.hypervisors.command.protocol import VERSION, Described, Started
@@ -30,6 +34,7 @@ from lucos.hypervisors.common.adapter import Adapter
 from lucos.hypervisors.common.guest.channels import open_console
 from lucos.hypervisors.settings import HypervisorSettings
 from lucos.model import Boot, Migrate, Platform, Resume, Suspend, VmSpec, VmState
+from lucos.model.platform import BARE_METAL
 from lucos.storage import protocol
 
 _SETTLE_S = 1.0
@@ -69,8 +74,10 @@ class CommandHypervisor(Adapter[Processes]):
     async def _open(self) -> None:
         config, program = self._config, Program(self._config.program)
         self._verdict = await choose_accel(config)
+        found = self._described = await self._in(self._quick, partial(program.describe, self._verdict.accel))
+        if found.bare_metal:
+            self._verdict = kvm_probe.Verdict(BARE_METAL, f"{found.name} runs below this host's system")
         accel = self._verdict.accel
-        found = self._described = await self._in(self._quick, partial(program.describe, accel))
         self.platform = Platform(
             found.cpu_models,
             _processor(),
@@ -87,6 +94,9 @@ class CommandHypervisor(Adapter[Processes]):
         machines = self._machines = await self._in(self._quick, find)
         self._arrivals = Arrivals(config.arrivals_socket, machines.admit, machines.take)
         self._tasks.spawn(self._keep_settling(machines))
+        if meter := machines.meter:
+            self.platform = replace(self.platform, cpus=meter.usage.cpus, memory_mib=meter.usage.memory_mib)
+            self._tasks.spawn(self._keep_metering(program, meter))
 
     async def _release(self) -> None:
         if self._arrivals:
@@ -111,20 +121,21 @@ class CommandHypervisor(Adapter[Processes]):
 
     async def _check(self, request: Perform | Checkpoint) -> None:
         assert self._machines is not None
-        require = partial(self._machines.require, "memory")
+        require = self._machines.require
         match request:
             case Checkpoint(vm=vm, memory=True):
-                require(f"save the memory of {vm}", "take the checkpoint without memory")
+                ability = "suspend" if vm in self._machines.sleeping else "memory"
+                require(ability, f"save the memory of {vm}", "take the checkpoint without memory")
             case Perform(action=Suspend(vm=vm)):
-                require(f"suspend {vm}", f"luc stop {vm}")
+                require("suspend", f"suspend {vm}", f"luc stop {vm}")
             case Perform(action=Migrate(vm=vm)):
-                require(f"move {vm} while it runs", f"luc stop {vm}; luc start {vm}")
+                require("memory", f"move {vm} while it runs", f"luc stop {vm}; luc start {vm}")
                 if request.post_copy:
                     raise Refused(
                         "the driver command has no post-copy", hint="take post_copy out of agent.toml"
                     )
             case Perform(action=Resume(vm=vm)) if request.image:
-                require(f"load the memory of {vm}", "")
+                require("suspend", f"load the memory of {vm}", "")
             case Perform(action=Boot(), spec=VmSpec() as spec):
                 about = await self._in(self._actions, partial(self._about, spec, request.image))
                 check_buildable(spec, spec.hardware.settled(about), self._described)
@@ -182,6 +193,14 @@ class CommandHypervisor(Adapter[Processes]):
                     del self._reports[vm]
 
         self._reports[vm] = self._tasks.spawn(report())
+
+    async def _keep_metering(self, program: Program, meter: Meter) -> None:
+        while True:
+            await asyncio.sleep(PERIOD_S)
+            try:
+                meter.note(await self._power.in_thread(program.usage), time.monotonic())
+            except LucError as error:
+                log.warning("the load of guests is unknown: %s", error)
 
     async def _keep_settling(self, machines: Processes) -> None:
         """Keep recovering interrupted actions.

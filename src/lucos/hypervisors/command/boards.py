@@ -14,7 +14,7 @@ from lucos.hypervisors.command.protocol import Board, Card, Described, Disk
 from lucos.hypervisors.common.guest.identity import words_of
 from lucos.model import Hardware, VmSpec
 from lucos.model.platform import split_machine
-from lucos.model.vm.features import MIGRATION, features_of, hardware_feature
+from lucos.model.vm.features import FENCING, MIGRATION, features_of, hardware_feature
 from lucos.model.vm.hardware import TUNING
 
 # The disk service keeps UEFI variables and TPMs only where libvirt has them. A board has no boot order.
@@ -23,12 +23,19 @@ _LIBVIRT_ONLY = ("firmware", "tpm", "network_boot", *TUNING)
 
 def check_buildable(spec: VmSpec, hardware: Hardware, program: Described) -> None:
     """Raise `Refused` for a VM that the program cannot run. `hardware` has its defaults filled in."""
+    check_fencing(spec, program)
     offered = features_in(program)
     if lacking := [each for each in features_of(replace(spec, hardware=hardware)) if each not in offered]:
         hint = "change its VE file, or run it on a host with libvirt"
         raise Refused(
             f"{spec.id}: it needs {', '.join(lacking)}, which the hypervisor {program.name} lacks", hint=hint
         )
+
+
+def check_fencing(spec: VmSpec, program: Described) -> None:
+    if spec.leased and program.bare_metal:
+        hint = 'set restart = "never", or run it on a host with libvirt'
+        raise Refused(f"{spec.id}: it needs {FENCING}, which the hypervisor {program.name} lacks", hint=hint)
 
 
 def features_in(program: Described) -> tuple[str, ...]:

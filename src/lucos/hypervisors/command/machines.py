@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from math import inf
 from pathlib import Path
 from threading import Lock
 
@@ -18,7 +19,8 @@ from lucos.common.errors import ErrorKind, LucError, Refused, UnknownObject, Unr
 from lucos.disks.migration.tunnel import MEETING, Way
 from lucos.disks.service.qemu_user import QemuUser, open_way
 from lucos.hypervisors.command import handover, saved_memory
-from lucos.hypervisors.command.boards import board_of, check_buildable
+from lucos.hypervisors.command.boards import board_of, check_buildable, check_fencing
+from lucos.hypervisors.command.meter import Meter
 from lucos.hypervisors.command.process import Phase, Process, Record
 from lucos.hypervisors.command.program import Program
 from lucos.hypervisors.command.protocol import Described, Progress
@@ -76,6 +78,7 @@ class Processes(Machines):
         super().__init__(settings)
         self._program, self._described, self._accel, self._user = program, described, accel, user
         self._disks, self._tell, self._moved = disks, tell, moved
+        self.meter = Meter(program.usage(), time.monotonic()) if described.bare_metal else None
         self._lock = Lock()
         self._processes: dict[str, Process] = {}
         self._loading: dict[str, tuple[int, int]] = {}
@@ -151,6 +154,7 @@ class Processes(Machines):
         return state
 
     def _write_spec(self, vm: str, spec: VmSpec) -> None:
+        check_fencing(spec, self._described)
         process = self.find(vm)
         process.note(spec=shown(spec))
         self._ledger.note(process.record.disk, spec)
@@ -178,7 +182,10 @@ class Processes(Machines):
                 state = VmState.PAUSED
             elif vm in stopped or (vm in leaving and record.phase is Phase.HANDING):
                 state = VmState.RUNNING
-            cpu_time_s, resident_mib = usage(process.pid)
+            if self.meter:
+                cpu_time_s, resident_mib = self.meter.cpu_time_s(vm, time.monotonic()), inf
+            else:
+                cpu_time_s, resident_mib = usage(process.pid)
             samples[vm] = VmSample(
                 record.spec,
                 state,
@@ -188,10 +195,14 @@ class Processes(Machines):
                 incoming,
                 migrating=doubt or vm in leaving,
                 workload=record.spec.workload,
-                trouble=_IN_DOUBT if doubt else "",
+                trouble=_IN_DOUBT if doubt else process.trouble,
                 cause=ErrorKind.DISK_FAILED if failed else ErrorKind.NONE,
             )
-        return Reading(tuple(samples.values()), (), float(kernel_mib("Hugetlb")))
+        set_aside_mib = self.meter.usage.others_mib if self.meter else kernel_mib("Hugetlb")
+        return Reading(tuple(samples.values()), (), float(set_aside_mib))
+
+    def _available_mib(self) -> int:
+        return self._program.usage().free_mib if self._described.bare_metal else super()._available_mib()
 
     def unsettled(self) -> list[Process]:
         """The processes that need `settle`, after an interrupted action or a disk error."""
@@ -222,6 +233,8 @@ class Processes(Machines):
 
     def _start(self, record: Record, memory_from: Path | str = "") -> Process:
         """Start a process with its guest paused. The caller must clear `attended`."""
+        check_fencing(record.spec, self._described)
+        record = replace(record, bare_metal=self._described.bare_metal)
         process = Process(record, self._settings.records, self._program, self._changed)
         process.attended = True
         with self._lock:
@@ -274,7 +287,8 @@ class Processes(Machines):
                 raise
 
     def require(self, ability: str, what: str, hint: str) -> None:
-        if ability not in self._described.abilities:
+        abilities = self._described.abilities
+        if ability not in abilities and not (ability == "suspend" and "memory" in abilities):
             raise Refused(f"the hypervisor {self._described.name} cannot {what}", hint=hint)
 
     def pause(self, vm: str) -> None:

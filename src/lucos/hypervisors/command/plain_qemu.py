@@ -16,7 +16,7 @@ import sys
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
     from typing import Any
 
     Json = dict[str, Any]
@@ -74,10 +74,10 @@ class Monitor:
         return dict(json.loads(line))
 
 
-def run(*command: str, given: str = "") -> str:
+def run(*command: str, given: str = "", fds: tuple[int, ...] = ()) -> str:
     import subprocess
 
-    done = subprocess.run(command, input=given, capture_output=True, text=True, check=False)
+    done = subprocess.run(command, input=given, capture_output=True, text=True, check=False, pass_fds=fds)
     if done.returncode:
         raise Failure(f"{command[0]}: {' '.join(done.stderr.split())[-500:]}")
     return done.stdout
@@ -145,9 +145,7 @@ def start(request: Json) -> Json:
     run(QEMU, *(word for option in options(request) for word in option))
     for nic in request["vm"]["cards"]:
         if nic["tap"]:
-            # A bridge takes the lowest address of its ports, so the tap gets a high one.
-            link = ["address", "fe" + nic["mac"][2:], *(["mtu", str(nic["mtu"])] if nic["mtu"] else [])]
-            run("ip", "link", "set", nic["tap"], *link, "master", nic["bridge"], "up")
+            plug(nic)
     qemu = Monitor(request)
     wanted = [{"capability": name, "state": True} for name in ("events", "auto-converge")]
     qemu.ask("migrate-set-capabilities", {"capabilities": wanted})
@@ -161,6 +159,19 @@ def start(request: Json) -> Json:
             "screen": f"{folder}/vnc",
             "ports": {port: f"{folder}/{name}" for name, port in PORTS.items()},
         }
+
+
+def plug(nic: Json) -> None:
+    # A bridge takes the lowest address of its ports, so the tap gets a high one.
+    link = ["address", "fe" + nic["mac"][2:], *(["mtu", str(nic["mtu"])] if nic["mtu"] else [])]
+    run("ip", "link", "set", nic["tap"], *link, "master", nic["bridge"], "up")
+
+
+def blockdev(request: Json, number: int, reconnect_s: int) -> str:
+    disk, server = request["vm"]["disks"][number], {"type": "unix", "path": request["nbd_socket"]}
+    source = {"driver": "nbd", "server": server, "export": disk["export"], "reconnect-delay": reconnect_s}
+    node = {"node-name": f"disk{number}", "read-only": disk["read_only"], "discard": "unmap"}
+    return json.dumps(source | node)
 
 
 def options(request: Json) -> Iterator[tuple[str, ...]]:
@@ -194,10 +205,7 @@ def options(request: Json) -> Iterator[tuple[str, ...]]:
     yield "-object", "iothread,id=io"
     for number, disk in enumerate(vm["disks"]):
         # The guest waits for a disk service that restarts. After that an error pauses it, and loses no write.
-        server = {"type": "unix", "path": request["nbd_socket"]}
-        source = {"driver": "nbd", "server": server, "export": disk["export"], "reconnect-delay": 300}
-        node = {"node-name": f"disk{number}", "read-only": disk["read_only"], "discard": "unmap"}
-        yield "-blockdev", json.dumps(source | node)
+        yield "-blockdev", blockdev(request, number, reconnect_s=300)
         more = ",bootindex=1" if number == 0 else ""
         if disk["serial"]:
             more += f",serial={text(disk['serial'])}"
@@ -280,11 +288,17 @@ def activity(request: Json) -> Json:
 
 def clean(request: Json) -> None:
     """Kill a QEMU whose PID `start` failed to report. Tap devices disappear with QEMU."""
+    kill_holder(f"{request['folder']}/pid")
+
+
+def kill_holder(pid_file: str) -> None:
+    from contextlib import suppress
+
     try:
-        with open(f"{request['folder']}/pid") as file:
+        with open(pid_file) as file:
             os.lockf(file.fileno(), os.F_TEST, 0)
-    except (BlockingIOError, PermissionError):  # QEMU holds the lock while it runs
-        with open(f"{request['folder']}/pid") as file:
+    except (BlockingIOError, PermissionError):  # the process holds the lock while it runs
+        with open(pid_file) as file, suppress(ProcessLookupError):
             os.kill(int(file.read()), 9)
     except FileNotFoundError:
         pass
@@ -342,15 +356,15 @@ OPERATIONS = (
 )
 
 
-def main() -> int:
-    operation = next((each for each in OPERATIONS if [each.__name__] == sys.argv[1:]), None)
+def main(operations: tuple[Callable[[Json], Json | None], ...] = OPERATIONS) -> int:
+    operation = next((each for each in operations if [each.__name__] == sys.argv[1:]), None)
     try:
         if operation is None:
-            raise Failure(f"its operations are {', '.join(each.__name__ for each in OPERATIONS)}")
+            raise Failure(f"its operations are {', '.join(each.__name__ for each in operations)}")
         print(json.dumps(operation(json.load(sys.stdin)) or {}))
     except (Failure, OSError) as error:
         answer = error.args if isinstance(error, Failure) else (str(error),)
-        if operation is not watch:
+        if sys.argv[1:] != ["watch"]:
             print(json.dumps(dict(zip(("error", "hint"), answer, strict=False))))
         return 1
     return 0

@@ -58,7 +58,7 @@ class Record(msgspec.Struct, frozen=True):
 
     `paused` is the desired state. For `unthawed`, see `Guests.note_frozen`. `destination` is the address of
     the migration target. The watchdog reads `spec.leased`, `started.pid`, and `birth`, which detects PID
-    reuse.
+    reuse. A `bare_metal` guest may outlive its process, until `clean` has succeeded.
     """
 
     disk: str
@@ -70,6 +70,12 @@ class Record(msgspec.Struct, frozen=True):
     destination: str = ""
     started: Started | None = None
     birth: str = ""
+    bare_metal: bool = False
+
+    def request(self, records: Path) -> dict[str, object]:
+        """What the program gets with every call for this VM."""
+        pid = self.started.pid if self.started else 0
+        return {"name": self.spec.id, "folder": str(records / self.disk), "pid": pid}
 
 
 class Process:
@@ -91,6 +97,7 @@ class Process:
         self.open_ports: set[str] = set()
         self.reboots = self.disk_failed = self.attended = False
         self.sending_since_s = 0.0
+        self.trouble = ""
         self._news = Condition()
         self._heard: set[str] = set()
         self._ending = self._released = False
@@ -187,18 +194,30 @@ class Process:
             first, self._ending = not self._ending, True
             self._news.notify_all()
         if not first:
-            self.gone.wait()
+            while not self.gone.is_set():
+                self._wait_for_retry()
             return
+        while not self._clean() and self.record.bare_metal:
+            self._wait_for_retry()
+        shutil.rmtree(self.folder, ignore_errors=True)
+        self.file.unlink(missing_ok=True)
+        self._tell(self, change, why)
+        self.gone.set()
+
+    def _clean(self) -> bool:
         try:
             self._kill()
             self.call("clean", Nothing)
-        except LucError as error:
-            log.warning("cleanup after %s failed: %s", self.vm, error)
-        finally:
-            shutil.rmtree(self.folder, ignore_errors=True)
-            self.file.unlink(missing_ok=True)
-            self._tell(self, change, why)
-            self.gone.set()
+        except (LucError, OSError) as error:
+            if self.trouble != (trouble := f"its cleanup failed: {error}"):
+                log.warning("%s: %s", self.vm, trouble)
+            self.trouble = trouble
+            return False
+        return True
+
+    def _wait_for_retry(self) -> None:
+        if not self.gone.wait(_RETRY_S) and self._released:
+            raise OperationFailed(f"the agent stops, and {self.vm} has not ended yet")
 
     def release(self) -> None:
         """Detach at agent shutdown. The guest keeps running, and the next agent takes over its record."""
@@ -208,7 +227,7 @@ class Process:
         Thread(target=self._watch, name=f"watch {self.vm}", daemon=True).start()
 
     def _request(self) -> dict[str, object]:
-        return {"name": self.vm, "folder": str(self.folder), "pid": self.pid}
+        return self.record.request(self.file.parent)
 
     def _kill(self) -> None:
         with suppress(ProcessLookupError):
@@ -237,7 +256,8 @@ class Process:
         if not self._released:
             phase = self.record.phase
             change = "migration-failed" if phase in (Phase.INCOMING, Phase.TAKING) else "crashed"
-            self.end("" if phase is Phase.STARTING else change)
+            with suppress(LucError):  # the next agent ends it
+                self.end("" if phase is Phase.STARTING else change)
 
     def _listen(self, ended: int) -> None:
         with self._program.running("watch", self._request(), subprocess.PIPE, None) as watch:

@@ -16,7 +16,7 @@ import msgspec
 
 from lucos.common.errors import EnvironmentMissing, LucError, OperationFailed
 from lucos.common.plain import one_line
-from lucos.hypervisors.command.protocol import VERSION, Described, Failed
+from lucos.hypervisors.command.protocol import VERSION, Described, Failed, Usage
 from lucos.hypervisors.timeouts import STANDSTILL_S
 
 OUTPUT_BYTES_MAX = 1024 * 1024
@@ -56,6 +56,9 @@ class Program:
         if found.name == "libvirt":
             raise EnvironmentMissing(f"{self.path} calls itself libvirt", hint="give it a name of its own")
         return found
+
+    def usage(self) -> Usage:
+        return self.call("usage", {}, Usage)
 
     def call(
         self,

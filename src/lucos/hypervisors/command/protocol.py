@@ -11,7 +11,7 @@ from lucos.model.ready import ready
 
 VERSION = 1
 
-Ability = Literal["memory", "reset"]
+Ability = Literal["memory", "suspend", "reset"]
 Name = Annotated[str, msgspec.Meta(pattern=r"^[a-z][a-z0-9-]{0,31}\Z")]
 
 
@@ -23,11 +23,13 @@ class Described(msgspec.Struct, frozen=True):
     `name`: VMs migrate only between hosts whose programs have the same name.
     `version`: the hypervisor's version, for `luc info`.
     `user`: the account whose processes may open the disks.
-    `abilities`: `memory` if it has `send`, `progress` and `abort`; `reset` if it has `reset`.
+    `abilities`: `memory` if it has `send`, `progress` and `abort`; `suspend` if these serve only suspends;
+    `reset` if it has `reset`.
     `hardware`: for `machine`, `disk_bus`, `card_model`, `clock`, `os`, `sockets` and `threads`, the values
     that it has beside the default.
     `cpu_models`: the CPU models that guests can have here, by QEMU's names.
     `machine_type`: its newest virtual board, ending in `-VERSION`. New VMs get the oldest of all hosts.
+    `bare_metal`: guests run outside the host's processes, so signals do not reach them. It has `usage`.
     """
 
     protocol: int
@@ -38,6 +40,18 @@ class Described(msgspec.Struct, frozen=True):
     hardware: dict[str, tuple[str | int, ...]] = {}
     cpu_models: tuple[str, ...] = ()
     machine_type: Annotated[str, msgspec.Meta(pattern=r"^[\w.-]+\Z")] = "generic-1"
+    bare_metal: bool = False
+
+
+@ready
+class Usage(msgspec.Struct, frozen=True):
+    """The answer to `usage`. `others_mib` is the part of `memory_mib` that unmanaged guests have."""
+
+    cpus: Annotated[int, msgspec.Meta(gt=0)]
+    memory_mib: int
+    free_mib: int
+    others_mib: int = 0
+    cpu_times_s: dict[str, float] = {}
 
 
 class Verdict(msgspec.Struct, frozen=True):
@@ -93,7 +107,8 @@ class Board(msgspec.Struct, frozen=True):
 class Started(msgspec.Struct, frozen=True):
     """The answer to `start`.
 
-    `pid`: the process that runs the guest. SIGSTOP must stop the guest, and SIGKILL must end it.
+    `pid`: the process that runs the guest. Unless `bare_metal`, SIGSTOP must stop the guest, and SIGKILL
+    must end it.
     `console`: the terminal device of its serial line.
     `screen`: the socket of its VNC server, which asks for no password.
     `ports`: the socket of each virtio-serial port, by name: `org.qemu.guest_agent.0`, `org.lucos.guest.0`.

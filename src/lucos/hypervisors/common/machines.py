@@ -302,13 +302,16 @@ class Machines(ABC):
                 f"{spec.id}: image {spec.image} needs {memory_min_mib} MiB, not {spec.memory_mib}",
                 hint="raise memory_mib",
             )
-        available_mib = kernel_mib("MemAvailable")
+        available_mib = self._available_mib()
         if spec.plain_mib > available_mib:
             raise Refused(
                 f"{spec.id} needs {spec.memory_mib} MiB of memory, this host has {available_mib} MiB left",
                 hint="free some, or boot it elsewhere",
             )
         self._create(spec, uuid, accel)
+
+    def _available_mib(self) -> int:
+        return kernel_mib("MemAvailable")
 
     def kill(self, vm: str) -> None:
         if vm in self.sleeping:

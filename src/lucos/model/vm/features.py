@@ -7,11 +7,12 @@ from collections.abc import Iterator, Mapping
 from msgspec import UNSET
 
 from lucos.model.entities import VmSpec
-from lucos.model.platform import Platform
+from lucos.model.platform import BARE_METAL, Platform
 from lucos.model.vm.hardware import Hardware
 from lucos.model.vm.limits import hypervisors_limits
 
 MIGRATION = "live migration"
+FENCING = "fencing for automatic restarts"
 _USUAL = Hardware().settled().chosen()
 
 
@@ -39,5 +40,7 @@ def lacked_feature(platform: Platform, spec: VmSpec, *, moves: bool = False) -> 
     """The first feature that the VM needs and the host's hypervisor lacks; "" if there is none."""
     if platform.features is None:
         return ""
+    if spec.leased and platform.accel == BARE_METAL:
+        return FENCING
     needed = (*features_of(spec), *([MIGRATION] if moves else []))
     return next((feature for feature in needed if feature not in platform.features), "")

@@ -1,7 +1,9 @@
-"""Commands for authors of hypervisor drivers: driver example, driver test."""
+"""Commands for authors of hypervisor drivers: driver example, driver xen, driver test."""
 
 from __future__ import annotations
 
+import shlex
+import sys
 from importlib.resources import files
 from pathlib import Path
 from typing import Annotated
@@ -29,7 +31,18 @@ Program = Annotated[str, typer.Option(help="The program that runs the guests. It
 @command(driver_app, "luc driver example my-qemu")
 def example(file: Annotated[Path, "The file to make."]) -> None:
     """Write an example program for --driver command, which runs guests with plain QEMU."""
-    text = (files("lucos.hypervisors.command") / "plain_qemu.py").read_text()
+    _write_program(file, (files("lucos.hypervisors.command") / "plain_qemu.py").read_text())
+    print(f"wrote {file}; try it with: luc driver test --program {file}")
+
+
+@command(driver_app, "luc driver xen /usr/local/sbin/luc-xen")
+def xen(file: Annotated[Path, "The file to make."]) -> None:
+    """Write a program for --driver command, which runs paravirtual guests with Xen."""
+    _write_program(file, f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -Im lucos.hypervisors.xen "$@"\n')
+    print(f"wrote {file}; use it with: luc cluster create --program {file.absolute()}")
+
+
+def _write_program(file: Path, text: str) -> None:
     try:
         file.touch(0o755, exist_ok=False)
         file.write_text(text)
@@ -37,7 +50,6 @@ def example(file: Annotated[Path, "The file to make."]) -> None:
         raise AlreadyExists(f"{file} exists", hint="choose another name") from None
     except OSError as error:
         raise InputError(f"cannot write {file}: {error.strerror}") from None
-    print(f"wrote {file}; try it with: luc driver test --program {file}")
 
 
 @command(
