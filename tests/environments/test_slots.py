@@ -10,9 +10,10 @@ from msgspec.structs import replace
 from test_boards import lose_host, running
 from ve_stories import Story, environment
 
+from lucos.environments.addresses.ve_networks import with_vms_back
 from lucos.environments.backups.contents import copy_of
 from lucos.environments.messages import ENVIRONMENTS, ApplyVe, CheckpointVe, ManageDisk, PlanVe, RestoreVe
-from lucos.model import DataDisk, Hardware, LanLink, Restart, VirtualEnvironment, VmSpec
+from lucos.model import DataDisk, Hardware, LanLink, Network, Restart, VirtualEnvironment, VmSpec
 from lucos.model.vm.layout import kind_of, layout_of, with_slots_of
 from lucos.model.vm.slot import Slot
 
@@ -72,6 +73,12 @@ def test_the_record_gets_the_slots_that_an_earlier_release_has_chosen(story: Sto
     if how == "stop":
         assert not story.manage("shutdown", "shop").error
     assert layout_of(story.records["ve/shop"].vms[0]) == layout
+
+
+def test_a_vm_returns_from_the_trash_to_a_ve_that_has_gained_a_network() -> None:
+    was, now = shop(A), VirtualEnvironment("shop", (), network=Network("10.1.0.0/24", number=1))
+    (back,) = with_vms_back(now, was, was.vms).vms
+    assert layout_of(back).items() > layout_of(was.vms[0]).items()
 
 
 @pytest.mark.parametrize("bus", ["virtio", "scsi", "sata"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -107,7 +108,7 @@ def test_sata_and_e1000e_only(lab: GuestLab) -> None:
     live_through(lab, "until ping -c 1 10.9.0.1 >/dev/null; do :; done")
 
 
-def test_sata_disks_and_the_nic_stay_when_a_controller_is_added(lab: GuestLab) -> None:
+def test_sata_disks_and_the_nic_stay_when_a_controller_is_added(lab: GuestLab, tmp_path: Path) -> None:
     def disks(names: str) -> str:
         return "".join(f'[[disk]]\nname = "{lab.name}{it}"\nvm = "web"\nsize_gib = 1\n' for it in names)
 
@@ -117,8 +118,13 @@ def test_sata_disks_and_the_nic_stay_when_a_controller_is_added(lab: GuestLab) -
         listed = lab.sh(f"for d in /sys/block/sd*/device; do echo {port} $(cat $d/wwid); done")
         return {*listed.splitlines(), lab.sh("grep -l 0x0200 /sys/bus/pci/devices/*/class")}
 
+    # Linux probes SATA disks in parallel, so any of them may be sda.
+    script = f"""cp {quick_disks()}/bios any-root
+        mcopy -i any-root@@1M ::quick . && sed -i 's,/dev/?da2,/dev/?d?2,' quick
+        mcopy -o -i any-root@@1M quick ::"""
+    subprocess.run(["sh", "-ec", script], cwd=tmp_path, check=True)
     lab.run(
-        "[network]\n" + disks("ab"), image=lab.image(quick_disks() / "bios"), memory_mib=256, disk_bus="sata"
+        "[network]\n" + disks("ab"), image=lab.image(tmp_path / "any-root"), memory_mib=256, disk_bus="sata"
     )
     before = places(3)
     lab.file.write_text(lab.file.read_text().replace(disks("ab"), disks("cba")))

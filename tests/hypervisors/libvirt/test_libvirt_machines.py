@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import re
 from pathlib import Path
+from secrets import token_hex
 from string import Template
 
 import msgspec
@@ -53,12 +54,13 @@ def test_an_earlier_domain_keeps_its_machine(
         client = Client(driver)
         with monkeypatch.context() as patch:
             patch.setattr("lucos.hypervisors.libvirt.domains.domain_xml", earlier)
+            patch.setattr("lucos.hypervisors.libvirt.domains.with_addresses", lambda xml, _: xml)
             await client.boot(uuid="")
         spec = (await client.sample())[VM].spec
         machine = f"{spec.uuid} 0 1 0\n".encode()
         assert await machine_of(client) == machine
 
-        disk = DataDisk("later" if absent else "late", 1)  # the cases share one image store
+        disk = DataDisk(token_hex(4), 1)  # the image store outlives the test
         plugged = await client.describe(msgspec.structs.replace(spec, uuid="", disks=(disk,)))
         assert plugged.ok, plugged
         await client.done(Migrate(VM, "h1", "h2"))

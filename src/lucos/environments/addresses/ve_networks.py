@@ -26,6 +26,7 @@ from lucos.model import Interface, LanLink, Network, Row, VirtualEnvironment, Vm
 from lucos.model.names import host_name
 from lucos.model.ve.allow_rules import within
 from lucos.model.ve.changes import NeedsStop
+from lucos.model.vm.layout import with_slots_of
 from lucos.model.vm.nics import with_nic_numbers_of
 from lucos.networks.allotments import cell_of, next_number, numbers_of
 from lucos.networks.settings import HOST_NETWORKS, OTHER_SITES
@@ -128,7 +129,7 @@ def with_vms_back(
     )
     ve = replace(ve, vms=(*ve.vms, *back))
     if (network := ve.network) is None:
-        return ve
+        return _with_earlier_slots(ve, vms)
     had = earlier.network or Network()
     own = {vm.id: nic for vm in vms if (nic := vm.interface) and taken.isdisjoint((nic.mac, nic.card_mac))}
     own = own if had.number == network.number else {}
@@ -140,7 +141,13 @@ def with_vms_back(
         allow=network.allow
         | {vm: it for vm, it in rules.items() if it is not None and it != network.allowed(vm)},
     )
-    return with_addresses(replace(ve, network=network), held | own)
+    return _with_earlier_slots(with_addresses(replace(ve, network=network), held | own), vms)
+
+
+def _with_earlier_slots(ve: VirtualEnvironment, earlier: Sequence[VmSpec]) -> VirtualEnvironment:
+    """The VE may have gained or lost its network since."""
+    was = {vm.id: vm for vm in earlier}
+    return replace(ve, vms=tuple(with_slots_of(was.get(vm.id, vm), vm) for vm in ve.vms))
 
 
 def _rows(addresses: Mapping[str, IPv4Address]) -> tuple[Row, ...]:

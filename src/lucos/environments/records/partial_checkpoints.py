@@ -8,7 +8,7 @@ from lucos.common.errors import Refused
 from lucos.environments.addresses.ve_networks import with_vms_back
 from lucos.environments.durability import volumes_of
 from lucos.model import VeCheckpoint, VeState, VirtualEnvironment, VmSpec
-from lucos.model.vm.layout import with_disks
+from lucos.model.vm.layout import with_disks, with_slots_of
 
 
 def joined_since(checkpoint: VeCheckpoint, now: VirtualEnvironment | None) -> set[str]:
@@ -54,7 +54,8 @@ def for_present_vms(checkpoint: VeCheckpoint, now: VirtualEnvironment | None) ->
         )
 
     def as_then(vm: VmSpec) -> VmSpec:
-        return replace(restored.get(vm.id, vm), interface=vm.interface, constraints=vm.constraints)
+        was = restored.get(vm.id, vm)
+        return with_slots_of(was, replace(was, interface=vm.interface, constraints=vm.constraints))
 
     ve = replace(now, vms=tuple(map(as_then, now.vms)))
     if removed := [vm for vm in restored.values() if all(vm.id != it.id for it in now.vms)]:
