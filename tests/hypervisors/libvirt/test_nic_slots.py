@@ -14,7 +14,9 @@ from lucos.environments.vefile.reader import parse_ve
 from lucos.environments.vefile.recorded import current_text
 from lucos.hypervisors.libvirt.xml.addresses import with_addresses
 from lucos.hypervisors.libvirt.xml.domain import domain_xml, mac_of_device
+from lucos.model import DataDisk, LanLink, VmSpec
 from lucos.model.vm.fields import SETTINGS
+from lucos.model.vm.hardware import NIC_SLOTS
 from lucos.model.vm.layout import layout_of, with_slots_of
 from lucos.model.vm.nics import slots_by_mac
 from lucos.model.vm.slot import Slot
@@ -55,6 +57,15 @@ def test_slots_stay_with_their_nics_in_a_rewritten_file() -> None:
     ve = parse_ve(GATE)
     for record in (replace(ve, source=""), without_network(ve)):
         assert slots_by_mac(parse_ve(current_text(record)).vms[0]) == SLOTS
+
+
+def test_the_boot_disk_stays_first_when_a_nic_takes_its_slot() -> None:
+    before = VmSpec(
+        "a.b", "a", "os", cards=(LanLink("", mac="00:50:56:00:00:01"),), disks=(DataDisk("data"),)
+    )
+    taken = NIC_SLOTS["pc"][layout_of(before)["boot"].number]
+    after = layout_of(with_slots_of(before, replace(before, nic_slots=(0, taken))))
+    assert after["boot"].number < after["disk:data"].number
 
 
 @pytest.mark.parametrize(("slot", "why"), [("19", "another NIC has slot 19"), ("192", "must be 3 to 31")])

@@ -123,8 +123,8 @@ def _next_layout(spec: VmSpec, hardware: Hardware, known: Iterable[Layout], pass
     names = _pci_names(spec, hardware, drives, passed)
     if BRIDGE in dict(on_pci):  # even if empty: guests would renumber the buses after it
         names.append(BRIDGE)
-    if BOOT in names and BOOT not in dict(on_pci):
-        on_pci = [(name, it) for name, it in on_pci if name != SEED]
+    if BOOT in names and dict(on_pci).get(BOOT) in (None, *named.values()):  # other disks must follow it
+        on_pci = [(name, it) for name, it in on_pci if kind_of(name) not in (SEED, "disk")]
     # With a hot-plugged disk, libvirt may put a controller in the first free slot. NICs are plugged later.
     names.sort(key=lambda name: kind_of(name) == "nic")
     # Names such as eth0 follow the order of the slots, so new NICs come after the named ones.
