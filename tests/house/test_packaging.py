@@ -46,6 +46,8 @@ RECOMMENDS = {
 }
 # Run only to undo what the same program has done on that host.
 PRESENT_IF_NEEDED = "dmsetup mdadm"
+# Only on hosts that have booted Xen. Its packages change the boot loader, so ours must not bring them.
+OF_XEN = "xl xenstore-read"
 RUNNER = re.compile(
     r"(subprocess|shutil)\.(run|Popen|check_\w+|which)|.*subprocess_exec|os\.execvp|_?run|run_program.*|which"
 )
@@ -66,7 +68,7 @@ def test_the_package_brings_every_program_that_the_product_runs() -> None:
         assert not packages.keys() - {*re.findall(rf"^{field}: (.*)", control, re.MULTILINE)[0].split(", ")}
     found = {*programs()}
     assert {"mformat", "nft", "ssh"} <= found
-    known = ["luc", ESSENTIAL, PRESENT_IF_NEEDED, *DEPENDS.values(), *RECOMMENDS.values()]
+    known = ["luc", ESSENTIAL, PRESENT_IF_NEEDED, OF_XEN, *DEPENDS.values(), *RECOMMENDS.values()]
     assert found <= {*" ".join(known).split()}
 
 
