@@ -47,7 +47,7 @@ VE_VALUES = {
 }
 IMPOSSIBLE = ("disks only grow", "cannot release the disk", "cannot change: the VM is")
 # Bookkeeping, and copies of the VE's settings.
-VM_STATE = ("constraints", "leased", "heartbeat_s", "machine", "vendor", "unset", "leases")
+VM_STATE = ("constraints", "leased", "heartbeat_s", "machine", "vendor", "unset", "leases", "slots")
 VE_STATE = ("vms", "state", "off", "booted_mib")
 
 
