@@ -6,6 +6,9 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from hashlib import sha256
 
+from msgspec import UNSET
+from msgspec.structs import replace
+
 from lucos.actors import Calls
 from lucos.actors.ports import REGISTRY, RegistryPut, RegistryReply
 from lucos.common.errors import AlreadyExists, RegistryFailed, Stale, UnknownObject
@@ -30,7 +33,11 @@ def decode(reply: RegistryReply | None) -> tuple[tuple[VirtualEnvironment, ...],
 
 def revision_of(ve: VirtualEnvironment | None) -> str:
     """A digest of the record. A counter would not do: agents of earlier releases would not raise it."""
-    return sha256(to_json(ve)).hexdigest()[:12] if ve else "none"
+    if ve is None:
+        return "none"
+    # Hosts report slots at any time, which outdates no plan.
+    vms = tuple(replace(vm, slots=UNSET) if vm.slots else vm for vm in ve.vms)
+    return sha256(to_json(replace(ve, vms=vms))).hexdigest()[:12]
 
 
 async def overwrite(calls: Calls, ve: VirtualEnvironment, hint: str = "") -> None:
