@@ -251,7 +251,7 @@ def test_vms_of_a_dead_host_run_elsewhere_soon(luc: LiveLuc, kept: Observer) -> 
         assert luc.luc("migrate", vm, home).returncode == 0
     at = asked_elsewhere(luc, home)
     echo = f"echo hello | busybox nc -w 1 {OWN} {PORT}"
-    assert in_host(luc, at, echo) == "hello\n"
+    wait_until(lambda: in_host(luc, at, echo) == "hello\n", PATIENCE_S, f"an answer at {OWN}")
     last = kept.last(vm)
     assert last
     killed_s = time.time()
