@@ -27,7 +27,8 @@ BOOT, SEED, BRIDGE = "boot", "seed", "bridge"
 DRIVE_LETTERS = [letter for letter in ascii_lowercase if letter not in "abef"]
 """By drive slot. The letter is the bus position: b is for cloud-init, e and f are for CDs."""
 _DRIVES_PER_CONTROLLER = {"scsi": 7, "sata": 6}
-_FIXED_CONTROLLERS = {"pvscsi": 2, "lsi-sas": 3}
+FIXED_CONTROLLERS = {"pvscsi": 2, "lsi-sas": 3}
+"""A VM always has enough of these for all the disks that it may get."""
 _FIRST_NIC_MAX = 19  # pc has ten slots from there on
 
 
@@ -176,6 +177,6 @@ def _pci_names(spec: VmSpec, hardware: Hardware, drives: Layout, passed: Sequenc
 
 def _count_controllers(bus: str, drives: Mapping[str, Slot]) -> int:
     if bus not in _DRIVES_PER_CONTROLLER:
-        return _FIXED_CONTROLLERS.get(bus, 0)
+        return FIXED_CONTROLLERS.get(bus, 0)
     last = max((DRIVE_LETTERS[slot.number] for slot in drives.values()), default="a")
     return ascii_lowercase.index(last) // _DRIVES_PER_CONTROLLER[bus] + 1

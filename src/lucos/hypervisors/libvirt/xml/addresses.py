@@ -13,13 +13,14 @@ from msgspec.structs import replace
 from lucos.hypervisors.libvirt.xml.domain import DATA_DEVICES, FIRST_DISK, device_of, mac_of_device
 from lucos.hypervisors.libvirt.xml.hostdevs import ALIAS
 from lucos.model import VmSpec
+from lucos.model.vm.hardware import NIC_SLOTS
 from lucos.model.vm.layout import BOOT, BRIDGE, SEED, Layout, kind_of, layout_of, nic_name, passed_in
 from lucos.model.vm.slot import Slot
 
 ROOT_PORT = "pcie-root-port"
 BRIDGES = _Q35_BRIDGE, _PC_BRIDGE = "pcie-to-pci-bridge", "pci-bridge"
 _SPARE_PORTS = 4
-_PC_SLOTS = range(3, 32)
+_PC_SLOTS = NIC_SLOTS["pc"]
 
 
 def with_addresses(xml: str, spec: VmSpec) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from lucos.disks.guest.nvram import places
 from lucos.images.uefi import FIRMWARE_FILES
 from lucos.model import Hardware
-from lucos.model.vm.data_disk import DISKS_MAX
+from lucos.model.vm.layout import FIXED_CONTROLLERS
 
 # q35 needs a port for each device: five that any VM may have, and four for hot-plugged disks and NICs.
 _PORTS = 5 + 4
@@ -91,8 +91,8 @@ def controllers_xml(hardware: Hardware, disks_and_nics: int) -> Iterator[str]:
     if hardware.disk_bus == "scsi":
         yield f"<controller type='scsi' model='virtio-scsi'><driver iothread='{IO_THREAD}'/></controller>"
     if hardware.disk_bus in SCSI_ADAPTERS:
-        model, targets = SCSI_ADAPTERS[hardware.disk_bus]
-        for index in range(DISKS_MAX // targets + 1):
+        model, _ = SCSI_ADAPTERS[hardware.disk_bus]
+        for index in range(FIXED_CONTROLLERS[hardware.disk_bus]):
             yield f"<controller type='scsi' index='{index}' model='{model}'/>"
     if hardware.tpm:
         yield "<tpm model='tpm-tis'><backend type='emulator' version='2.0' persistent_state='yes'/></tpm>"
