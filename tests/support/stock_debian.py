@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import hashlib
+import os
 import re
 import shutil
 import subprocess
@@ -16,6 +17,7 @@ ROOT = Path(__file__).parents[2]
 CACHE = Path("/var/cache/luc-machines")
 CODENAMES = {13: "trixie", 12: "bookworm"}
 MINIMAL = "systemd,systemd-sysv,dbus,iproute2,ca-certificates,libpam-systemd,procps,kmod"
+PACKAGES_KEPT = 6  # suites run side by side, some with earlier releases
 INSTALL = "apt-get install -qqy --no-install-recommends"
 NSPAWN = ("systemd-nspawn", "-q", "--register=no", "--keep-unit", "--pipe", "--resolv-conf=copy-host")
 
@@ -125,7 +127,9 @@ def with_package(package: Path, release: int = 13, more: tuple[str, ...] = ()) -
 
     kind = f"luc-{release}-{key}"
     name = f"{kind}-{hashlib.sha256(package.read_bytes()).hexdigest()[:12]}"
-    for old in CACHE.glob(f"{kind}-*"):
-        if not old.name.startswith(name) and str(old) not in Path("/proc/mounts").read_text():
+    layers = layer(name, layers, installed)
+    layers[0].touch()
+    for old in sorted(CACHE.glob(f"{kind}-{'?' * 12}"), key=os.path.getmtime)[:-PACKAGES_KEPT]:
+        if str(old) not in Path("/proc/mounts").read_text():
             shutil.rmtree(old, ignore_errors=True)
-    return layer(name, layers, installed)
+    return layers
