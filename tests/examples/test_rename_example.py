@@ -1,4 +1,4 @@
-"""docs/how-to/rename.md: a real guest with a replica, a checkpoint with memory, and a backup."""
+"""docs/how-to/change-a-vm.md: a real guest with a replica, a checkpoint with memory, and a backup."""
 
 import os
 from pathlib import Path

@@ -194,7 +194,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Ganglia(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """[ganglia]: a gmond from which the schedulers take [the load of guests](../how-to/ganglia.md).
+    """[ganglia]: a gmond from which the schedulers take [the load of guests](../how-to/planning.md).
 
     `address`: gmond's IP address; empty: Ganglia is not used.
     `port`: the port of gmond's `tcp_accept_channel`.
@@ -205,7 +205,7 @@ class Ganglia(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class EnergyConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """[energy]: the [power model](../how-to/energy.md#the-model) of this host.
+    """[energy]: the [power model](../how-to/power-saving.md#the-model) of this host.
 
     `watts`: the power at evenly spaced CPU loads from idle to full; empty: a guess from the number of CPUs.
     `standby_watts`: the power while the host sleeps.
