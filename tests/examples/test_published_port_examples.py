@@ -42,11 +42,11 @@ def answers(host, address):
 @pytest.mark.lab
 def test_the_nearest_vm_answers_and_udp_and_ipv6_go_on_through_a_move(lab_name):
     save(PAGE, "toml ve", '"twins"', "twins.luc")
-    save(PAGE, "toml ve", '"parrot"', "echo.luc")
     sh("luc image build mini")
     sh("luc lab up --nodes 2 --sites 2 --rtt-ms 20")
     sh("luc run twins.luc")
-    assert "7/udp leads to port 7 of parrot, also by IPv6" in sh("luc run echo.luc")
+    said = sh("luc launch mini echo --publish 7 --publish 7/udp --ipv6")
+    assert "7/udp leads to port 7 of echo, also by IPv6" in said
     for ve in ("twins", "echo"):
         wait_until(lambda: "error" not in sh(f"luc exec --each {ve} true || true"), PATIENCE_S, "a boot")  # noqa: B023
     sh("luc exec --each twins 'nc -ll -p 80 -e /bin/hostname >/dev/null 2>&1 &'")
@@ -63,12 +63,9 @@ def test_the_nearest_vm_answers_and_udp_and_ipv6_go_on_through_a_move(lab_name):
     pipe = subprocess.PIPE
     with subprocess.Popen([*lab_shell_argv(lab_name, "h2"), "-c", line], stdin=pipe, stdout=pipe) as client:
         for host in ("h1", "h2", "h1"):
-            sh(f"luc migrate parrot {host}")
+            sh(f"luc migrate echo.echo {host}")
             client.stdin.write(f"{host}\n".encode())
             client.stdin.flush()
             assert client.stdout.readline() == b"4\n"
 
-    sh("luc rm echo --yes")
-    said = sh("luc launch mini echo --publish 7 --publish 7/udp --ipv6")
-    assert "7/udp leads to port 7 of echo, also by IPv6" in said
     assert "port 4789/udp is taken by LUC OS" in sh("luc launch mini thief --publish 4789/udp", 5)
