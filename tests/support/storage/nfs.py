@@ -6,6 +6,8 @@
 from __future__ import annotations
 
 import os
+import re
+import select
 import shlex
 import signal
 import subprocess
@@ -24,7 +26,7 @@ CEPH_TOOLS, CEPH_PACKAGES = TOOLS.with_name("ceph"), ("ceph-mon", "ceph-osd", "c
 MINI = TOOLS / "mini.raw"
 SHARES = (os.environ.get("SHARES") or "xfs-4.2 ext4-3").split()
 """Each is `cephfs`, or the exported file system and the version of NFS."""
-HUNG_S = 1800
+SILENCE_S = 1800
 _INIT = """#!/bin/sh -e
 trap 'echo "exit status $?"; echo o >/proc/sysrq-trigger; sleep 60' EXIT
 export {variables}
@@ -227,22 +229,23 @@ def run(share: str, *command: str) -> bool:
         os.truncate(drive, 16 << 30)
         options = f"mem=3G rootfstype=hostfs ro init={init} ubd0={drive} uml_dir={work}"
         options += " con=null con0=null,fd:1 quiet"
-        # User-Mode Linux leaves its process group, but ends with its PID namespace.
-        confined = "unshare", "--pid", "--kill-child", "timeout", "--signal=KILL", str(HUNG_S)
+        # User-Mode Linux leaves its process group, but ends with its PID namespace, whose init is timeout.
+        confined = "unshare", "--pid", "--kill-child", "timeout", "infinity"
         with subprocess.Popen(
             [*confined, TOOLS / "usr/bin/linux.uml", *options.split()],
             env=variables | {"TMPDIR": "/dev/shm", "HOME": work},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
-            text=True,
             start_new_session=True,
         ) as kernel:
             assert kernel.stdout
             try:
-                for line in kernel.stdout:
-                    print(line, end="", flush=True)
-                    if line.startswith("exit status"):
-                        return line.split()[2] == "0"
+                tail, pipe = b"", kernel.stdout.fileno()
+                while select.select([pipe], [], [], SILENCE_S)[0] and (output := os.read(pipe, 4096)):
+                    print(output.decode(errors="replace"), end="", flush=True)
+                    tail = tail[-20:] + output
+                    if status := re.search(rb"\nexit status (\d)", tail):
+                        return status[1] == b"0"
             finally:
                 with suppress(ProcessLookupError):
                     os.killpg(kernel.pid, signal.SIGKILL)
