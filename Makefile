@@ -12,7 +12,7 @@ builds = $(shell sed -n '/^\[$1\]$$/,/^\[/s/^builds = "\(.*\)"/\1/p' tests/suite
 ALIASES := $(shell sed -n 's/^\[\([a-z0-9-]*\)\]$$/test-\1/p' tests/suites.toml) \
 	campaign campaign-servers explore fuzz histories-servers
 
-.PHONY: help setup image demo deb check test suites release-check release-status lint docs \
+.PHONY: help setup image demo deb check test suites release-check release-status release-record lint docs \
 	bench-placement bench-sim bench-images clean $(ALIASES)
 
 help:  ## this list
@@ -31,17 +31,21 @@ demo: image  ## the main job on a lab of real VMs, with a printed account and de
 
 check: lint test-quick  ## lint and the quick tests, for everyday work
 
-test: $(call builds,$(or $(SUITE),default))  ## tests of every part, with real guests, in under 10 minutes; SUITE=name runs another suite
+test: $(call builds,$(or $(SUITE),default))  ## tests of every part, with real guests; SUITE=name runs another suite
 	@$(SCRIPT) scripts/suites.py $(or $(SUITE),default)
 
 suites:  ## list the test suites
 	@$(SCRIPT) scripts/suites.py
 
-release-check: setup  ## run every suite that has not passed on this source (as root, hours); SUITE="a b": only these
-	@$(SCRIPT) scripts/release_check.py $(SUITE)
+release-check: setup  ## run every suite that has not passed on this source (as root, hours); SUITE="a b": only these; JOBS=n: several at once
+	@$(SCRIPT) scripts/release_check.py --jobs $(or $(JOBS),1) $(SUITE)
 
 release-status: setup  ## show the results of the release check
 	@$(SCRIPT) scripts/release_check.py --status $(SUITE)
+
+release-record: setup  ## write the results of the release check to the page of tested platforms
+	@$(BIN)/python scripts/release_check.py --publish
+	@$(BIN)/python scripts/generate_docs.py
 
 .SECONDEXPANSION:
 $(ALIASES): $$(call builds,$$(patsubst test-%,%,$$@))

@@ -18,6 +18,7 @@ from typing import Any, get_args, get_origin
 
 import msgspec
 import typer
+from release_record import manual_table
 from typer.main import get_command
 
 from lucos.agent.catalog import TABLE
@@ -332,25 +333,13 @@ def public_names() -> str:
     return table(rows)
 
 
-def suite_table() -> str:
-    rows = [["suite", "description", "variables", "requires"]]
-    for name, suite in tomllib.loads((ROOT / "tests/suites.toml").read_text()).items():
-        variables = (f"`{key}={value}`" for key, value in suite.get("variables", {}).items())
-        rows.append(
-            [f"`{name}`", suite["description"], " ".join(variables), ", ".join(suite.get("requires", ()))]
-        )
-    return table(rows)
-
-
 def blocks() -> dict[str, str]:
     """Every generated block by its name in the pages."""
     tools = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]
-    targets = re.findall(r"^([\w-]+):.*## (.+)", (ROOT / "Makefile").read_text(), re.MULTILINE)
     markers = (marker.split(": ", 1) for marker in tools["pytest"]["ini_options"]["markers"])
     return {
         "source-folders": source_folders(tools["importlinter"]["contracts"][0]["layers"]),
-        "make-targets": named_table("command", ((f"make {name}", text) for name, text in targets)),
-        "test-suites": suite_table(),
+        "release-check": manual_table(),
         "test-markers": named_table("pytest marker", markers),
         "invariant-options": file_docstring(ROOT / "tests/invariants/conftest.py") + "\n",
         "scenarios": shipped_files("scenario", "src/lucos/simulator/scenarios"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import sys
 import tomllib
@@ -12,7 +13,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 # A make inside a suite must not inherit the choice of the suite, or the options of the outer make.
-MAKE_VARIABLES = ("SUITE", "MAKEFLAGS", "MAKELEVEL", "MAKEOVERRIDES", "MFLAGS")
+MAKE_VARIABLES = ("SUITE", "JOBS", "MAKEFLAGS", "MAKELEVEL", "MAKEOVERRIDES", "MFLAGS")
 
 
 @dataclass(frozen=True)
@@ -23,6 +24,16 @@ class Suite:
     builds: str = ""
     requires: list[str] = field(default_factory=list)
     variables: dict[str, str] = field(default_factory=dict)
+    tests: list[str] = field(default_factory=list)
+
+    @property
+    def has_own_servers(self) -> bool:
+        """Whether it can run beside any suite. The others use this machine's labs and packages."""
+        return "deb" in self.builds.split()
+
+    def test_paths(self) -> list[str]:
+        patterns = [*self.tests, *re.findall(r"\btests/[\w/.*-]+", self.run)]
+        return sorted(str(path.relative_to(ROOT)) for it in patterns for path in ROOT.glob(it))
 
     def command(self) -> list[str]:
         return ["bash", "-ec", f"exec </dev/null\n{self.run}"]

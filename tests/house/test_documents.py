@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import importlib.util
+import importlib
 import re
 from pathlib import Path
 from types import ModuleType
@@ -93,13 +93,9 @@ def test_console_blocks_have_known_make_targets() -> None:
 
 
 def _generator() -> ModuleType:
-    path = documents.ROOT / "scripts" / "generate_docs.py"
-    spec = importlib.util.spec_from_file_location("generate_docs", path)
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(documents.ROOT / "scripts")
+        return importlib.import_module("generate_docs")
 
 
 def test_generated_parts_are_fresh() -> None:

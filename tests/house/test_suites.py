@@ -42,6 +42,15 @@ run = "echo clone >>build/ran"
 [editor]
 description = ""
 run = "echo >>long.py"
+
+[writer]
+description = ""
+builds = "deb"
+run = "timeout 120 cp tests/story.py build/pipe"
+
+[reader]
+description = ""
+run = "timeout 120 cat build/pipe; echo reader >>build/ran"
 """
 LONG = """
 import os, time
@@ -109,12 +118,20 @@ class Checkout:
             "scripts/build-deb.sh": "#!/bin/sh\necho deb >>build/ran; [ ! -e build/full ]",
             **{f"scripts/setup-{it}.sh": "#!/bin/sh" for it in ("system", "python", "page")},
             "build/ran": "",
+            "docs/reference/page.md": "",
+            "scripts/generate_docs.py": "import release_record; print(release_record.manual_table())",
+            "tests/story.py": "",
         }
         for name, text in files.items():
             (root / name).parent.mkdir(parents=True, exist_ok=True)
             (root / name).write_text(text)
             (root / name).chmod(0o755)
-        for name in ("Makefile", "scripts/suites.py", "scripts/release_check.py"):
+        for name in (
+            "Makefile",
+            "scripts/suites.py",
+            "scripts/release_check.py",
+            "scripts/release_record.py",
+        ):
             shutil.copy(ROOT / name, root / name)
         self.sh("git init -q")
         self.head = self.commit()
@@ -201,6 +218,32 @@ def test_a_result_counts_only_for_its_source_and_variables(checkout):
 
     assert "the source changed during editor" in checkout.sh("make release-check SUITE=editor", fails=True)
     assert "0 of 1" in checkout.sh("git checkout long.py; make release-status SUITE=editor", fails=True)
+
+
+def test_only_suites_with_their_own_servers_run_beside_others(checkout):
+    checkout.sh("mkfifo build/pipe; make release-check SUITE='reader clone writer' JOBS=2")
+    assert checkout.ran() == ["deb", "reader", "clone"]
+
+
+def test_a_changed_test_outdates_only_its_suite_and_a_document_none(checkout):
+    status = "make release-status SUITE='first writer'"
+    checkout.sh("make release-check SUITE='first writer'")
+    checkout.sh(f"echo new | tee README.md docs/reference/page.md; {status}")
+    report = checkout.sh(f"echo >>tests/story.py; {status}", fails=True)
+    assert re.search(r"first +passed.*\nwriter +pending +its tests have changed", report)
+
+
+def test_the_manual_shows_the_record_and_another_clone_continues_it(checkout):
+    checkout.sh("make release-check SUITE='first broken'", fails=True)
+    page = checkout.sh("make release-record")
+    assert "1 of 7 suites passed" in page
+    assert re.search(rf"`broken` \| {checkout.head} \| 0:\d\d:\d\d \| failed", page)
+    assert "has not reached `long`" in page
+    checkout.sh("rm -r build/release-check; make release-status SUITE=first")
+
+    page = checkout.sh("touch new.py; make release-check SUITE=writer; make release-record")
+    assert "1 of 7 suites passed" in page
+    assert re.search(r"`first` .* passed on earlier source", page)
 
 
 def test_a_suite_without_its_requirements_or_its_package_does_not_pass(checkout):

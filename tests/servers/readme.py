@@ -30,6 +30,7 @@ cd /srv/luc
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--debian", type=int, choices=CODENAMES, default=13)
+    parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("commands", nargs="*", default=["make demo", "make test"])
     asked = parser.parse_args()
     layers = bare(asked.debian)
@@ -41,7 +42,9 @@ def main() -> None:
         options = [f"--bind={device}" for device in ("/dev/fuse", "/dev/net/tun")]
         options += [f"--setenv={name}={os.environ[name]}" for name in _VARIABLES if name in os.environ]
         options += ["--capability=all", "--as-pid2", f"--machine=readme{os.getpid()}", "-D", str(root)]
-        script = _SCRIPT + "".join(f"echo '# {line}'; time {line}\n" for line in asked.commands)
+        script = (
+            _SCRIPT + "".join(f"echo '# {line}'; time {line}\n" for line in asked.commands) * asked.rounds
+        )
         writable = {**os.environ, "SYSTEMD_NSPAWN_API_VFS_WRITABLE": "yes"}
         done = subprocess.run([*NSPAWN, *options, "bash", "-ec", script], env=writable, check=False)
     sys.exit(done.returncode)
