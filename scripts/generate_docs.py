@@ -38,7 +38,6 @@ from lucos.model.lifecycle import VOLUME_LIFE
 from lucos.model.ve.backup import Keep, Schedule
 from lucos.model.ve.vjob import Exit
 from lucos.monitoring.metrics import MEANINGS
-from lucos.overlay import MembershipSettings
 from lucos.placement import Budget
 from lucos.policies import Decision, Host, Job, State, Vm
 from lucos.simulator import scenario
@@ -264,17 +263,6 @@ def summary(path: Path) -> str:
     return re.sub(r" (See )?docs/.*", "", file_docstring(path).partition("\n")[0])
 
 
-def source_folders(layers: list[str]) -> str:
-    """The layers of lint-imports, the lowest first, each package with the first line of its docstring."""
-    rows = [["layer", "package", "contents"]]
-    for number, layer in enumerate(reversed(layers), 1):
-        for name in re.findall(r"lucos\.([\w.]+)", layer):
-            path = ROOT / "src/lucos" / name.replace(".", "/")
-            text = summary(path / "__init__.py" if path.is_dir() else path.with_suffix(".py"))
-            rows.append([str(number), f"`{name}`", text])
-    return table(rows)
-
-
 def named_table(head: str, texts: Iterable[Iterable[str]]) -> str:
     """A table of pairs of a name and its description."""
     return table([[head, "description"], *([f"`{name}`", text] for name, text in texts)])
@@ -338,7 +326,6 @@ def blocks() -> dict[str, str]:
     tools = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]
     markers = (marker.split(": ", 1) for marker in tools["pytest"]["ini_options"]["markers"])
     return {
-        "source-folders": source_folders(tools["importlinter"]["contracts"][0]["layers"]),
         "release-check": manual_table(),
         "test-markers": named_table("pytest marker", markers),
         "invariant-options": file_docstring(ROOT / "tests/invariants/conftest.py") + "\n",
@@ -368,7 +355,6 @@ def blocks() -> dict[str, str]:
         "program-describe": meanings_table(program.Described),
         "program-board": meanings_table(program.Board),
         "program-started": meanings_table(program.Started),
-        "membership-settings": f"{parse_doc(MembershipSettings)[0]}\n\n{fields_table(MembershipSettings)}",
     }
 
 
