@@ -2,7 +2,6 @@ site_name: LUC OS
 site_dir: build/site
 strict: true
 hooks: [scripts/mkdocs_hooks.py]
-not_in_nav: constraints/*.md
 validation:
   omitted_files: warn
   unrecognized_links: warn

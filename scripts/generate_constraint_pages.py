@@ -1,4 +1,4 @@
-"""Writes docs/constraints: a page and a picture for each kind of constraint, from its module, and a table.
+"""Writes docs/constraints: a section and a picture for each kind of constraint, from its module.
 
 With --check it writes nothing and exits 1 when a file is outdated.
 """
@@ -19,106 +19,62 @@ sys.path.insert(0, str(Path(__file__).parent))
 from constraint_pictures import picture
 
 PAGES = Path(__file__).resolve().parents[1] / "docs" / "constraints"
-WORDS = {
-    Role.VMS: "a set of VMs",
-    Role.VM: "one VM",
-    Role.NODES: "a set of hosts",
-    Role.NODE: "one host",
-    Role.SETS: "a set of sets of VMs",
-    Role.GROUPS: "a set of disjoint sets of hosts",
-    Role.RESOURCE: "the name of a resource",
-    Role.AMOUNT: "a number",
-}
-MODES = {
-    Modes.BOTH: "continuous, or discrete with `>>`",
-    Modes.CONTINUOUS: "continuous",
-    Modes.DISCRETE: "discrete",
-}
-_HEADED = re.compile(r"(Continuous and discrete|Continuous:|Discrete[:.]|Tip:)")
-TABLE_HEAD = """\
+MODES = {Modes.BOTH: "continuous or discrete", Modes.CONTINUOUS: "continuous", Modes.DISCRETE: "discrete"}
+_HEADED = re.compile(r"^(Continuous and discrete|Continuous:|Discrete[:.]|Tip:)", re.MULTILINE)
+_MODE_DEFINITION = re.compile(
+    r"^(Discrete(: in the result)?|Continuous: (always|over the whole plan))\.\s*", re.MULTILINE
+)
+HEAD = """\
 # All placement rules
 
-Each rule has a page with pictures of what it allows and forbids.
-[Rules](../reference/rules.md) says how to write them.
-*Continuous* (C) rules hold at every instant of a plan, *discrete* (D) ones in its result. A plan may break a
-soft rule, at the cost of its weight.
+Rules are written in [Plasma](../reference/rules.md#state-a-rule). *Continuous* rules hold at every instant of
+a plan, and *discrete* rules in its result. Soft rules, and rules that are broken when a plan starts, count
+only in the result. A VM that does not run cannot break a rule.
 
-| rule | modes | soft | meaning |
-| --- | --- | --- | --- |
-"""
-TABLE_FOOT = """
-A VM that does not run cannot break a rule. A continuous rule that is broken when a plan starts has to hold in
-the result only, and so has every soft rule.
-
+`vms` and `nodes` are sets of VMs and hosts. `sets` is a set of sets of VMs, and `groups` a set of disjoint
+sets of hosts."""
+FOOT = """\
 ## Adding one
 
-Write one module in `src/lucos/placement/constraints`; it is discovered automatically.
+Write a subclass of `Kind` in a new module of `src/lucos/placement/constraints`. `base.py` documents its
+attributes and methods: `broken` and `broken_by_plan` for the checker, `prepare` and `lower` for the solver.
+`tests/placement/constraints` compares both sides on every result of tiny clusters.
 
-1. Its docstring is the text of its page: the meaning in one line, then what its modes mean, then a tip.
-2. `signature`: its name, its arguments, its modes, whether it may be soft.
-3. `examples`: at least one in which it holds and one in which it does not: its pictures and its first tests.
-4. `mistakes`: what can be wrong in a rule beyond its signature.
-5. `broken` (at an instant) or `broken_by_plan` (when actions run): the checker's side, on names.
-6. `prepare` and `lower`: the solver's side, on arrays, in the forms of `primitives.py`.
-7. The attributes of `Kind` in `base.py`: what checker, planner and hosts may assume of the rule.
-
-A rule that no primitive can express, such as "at most three of these VMs on a host", needs a new primitive.
-That is work on the solver: `mypy` names the places in `placement/solver` that must handle it.
-
-`tests/placement/constraints` compares both sides on every result of tiny clusters, for every kind that is
-there. `scripts/generate_constraint_pages.py` writes these pages.
+The module's docstring and `examples` make its section here. Give one example that holds, and one that does
+not. If `primitives.py` cannot express the rule, add a primitive: `mypy` names the code that must handle it.
 """
 
 
 def files() -> dict[str, str]:
     """Every file of the folder by its name."""
-    made = {"README.md": TABLE_HEAD + "".join(map(_row, KINDS.values())) + TABLE_FOOT}
-    for name, kind in KINDS.items():
-        made[f"{name}.md"] = page(kind)
-        made[f"{name}.svg"] = picture(kind.examples)
-    return made
+    contents = ", ".join(f"[{name}](#{name.lower()})" for name in KINDS)
+    page = "\n\n".join([HEAD, contents, *map(section, KINDS.values()), FOOT])
+    return {"README.md": page} | {f"{name}.svg": picture(kind.examples) for name, kind in KINDS.items()}
 
 
-def page(kind: Kind) -> str:
-    """The page of one kind."""
+def section(kind: Kind) -> str:
     signature = kind.signature
-    title, _, text = inspect.cleandoc(sys.modules[type(kind).__module__].__doc__ or "").partition("\n\n")
-    takes = [f"- `{role}`: {WORDS[role]}" for role in dict.fromkeys((*signature.takes, *signature.also))]
     forms = [f"`{signature.name}({', '.join(form)})`" for form in (signature.takes, signature.also) if form]
-    facts = [f"The rule is {MODES[signature.modes]}."]
-    facts += ["It may be soft (`~weight`)."] if signature.soft else ["It cannot be soft."]
-    facts += ["While continuous it may be `relocatable`."] if signature.relocates else []
+    facts = [MODES[signature.modes]]
+    if signature.soft:
+        facts.append("may be soft")
+    if signature.relocates:
+        facts.append("may be `relocatable`")
     lines = [f"{plasma(rule)};" for rule in dict.fromkeys(example.rule for example in kind.examples)]
     parts = [
-        f"# {signature.name}",
-        title,
-        f"![Allowed and forbidden]({signature.name}.svg)",
-        f"{' or '.join(forms)}, where",
-        "\n".join(takes),
-        " ".join(facts),
+        f"## {signature.name}",
+        f"{' or '.join(forms)}: {', '.join(facts)}",
+        _paragraphs(inspect.cleandoc(sys.modules[type(kind).__module__].__doc__ or "")),
         "\n".join(["```plasma", *lines, "```"]),
-        _paragraphs(text),
-        "[All rules](README.md)",
+        f"![Allowed and forbidden]({signature.name}.svg)",
     ]
-    return "\n\n".join(parts) + "\n"
+    return "\n\n".join(parts)
 
 
-def _paragraphs(text: str) -> str:
-    """The docstring's text with its modes and its tip as items of their own."""
-    paragraphs: list[str] = []
-    for line in text.split("\n"):
-        word = _HEADED.match(line)
-        paragraphs.append(f"\n**{word[0]}**{line[word.end() :]}" if word else line)
-    return re.sub("\n{3,}", "\n\n", "\n".join(paragraphs)).strip("\n")
-
-
-def _row(kind: Kind) -> str:
-    signature = kind.signature
-    title = inspect.cleandoc(sys.modules[type(kind).__module__].__doc__ or "").partition("\n\n")[0]
-    forms = " or ".join(f"({', '.join(form)})" for form in (signature.takes, signature.also) if form)
-    soft = "yes" if signature.soft else "no"
-    meaning = title.replace("\n", " ")
-    return f"| [{signature.name}]({signature.name}.md){forms} | {signature.modes} | {soft} | {meaning} |\n"
+def _paragraphs(docstring: str) -> str:
+    """Modes and tip become paragraphs, without the definitions that the page's head gives."""
+    text = _HEADED.sub(r"\n**\1**", _MODE_DEFINITION.sub("\n", docstring))
+    return re.sub("\n{3,}", "\n\n", text)
 
 
 def plasma(rule: Constraint) -> str:

@@ -14,6 +14,15 @@ from lucos.resources.schedulers.entropy import EntropySettings
 from lucos.resources.schedulers.strategies import SchedulerSettings
 
 PAGE = "how-to/policies.md"
+SHORTEST_FIRST = """
+from lucos.policies import Decision, State
+
+
+class ShortestFirst:
+    def decide(self, state: State) -> Decision:
+        jobs = sorted(state.jobs, key=lambda job: job.duration_s or float("inf"))
+        return Decision(run=[job.name for job in jobs])
+"""
 VE = '[ve]\nname = "stove"\nimage = "mini"\n[[vm]]\nname = "w"\ncount = 2\nworkload = "cpu:12"\n'
 
 
@@ -43,7 +52,7 @@ def save_furnaces():
 
 def test_first_fit_and_shortest_first_in_the_simulator():
     save(PAGE, "python", "class FirstFit", "first_fit.py")
-    save(PAGE, "python", "class ShortestFirst", "short.py")
+    Path("short.py").write_text(SHORTEST_FIRST)
     assert len(Path("first_fit.py").read_text().splitlines()) <= 20
     for policy in ("first_fit.py:FirstFit", "short.py:ShortestFirst"):
         assert "all done after" in sh(f"luc sim run vjobs --set strategy={policy} --seed 1")

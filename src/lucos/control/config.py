@@ -194,7 +194,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Ganglia(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """[ganglia]: a gmond from which the schedulers take [the load of guests](../how-to/planning.md).
+    """[ganglia]: a gmond from which schedulers take [guest loads](../explanation/scheduling.md#ganglia).
 
     `address`: gmond's IP address; empty: Ganglia is not used.
     `port`: the port of gmond's `tcp_accept_channel`.

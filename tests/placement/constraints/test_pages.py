@@ -39,12 +39,12 @@ def test_pages_are_fresh_and_nothing_else_is_there() -> None:
 
 def test_a_page_that_differs_is_noticed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(GENERATOR, "PAGES", tmp_path)
-    (tmp_path / "ban.md").write_text(GENERATOR.files()["ban.md"])
-    (tmp_path / "fence.md").write_text("old")
+    (tmp_path / "ban.svg").write_text(GENERATOR.files()["ban.svg"])
+    (tmp_path / "README.md").write_text("old")
     stale = {path.name for path in GENERATOR.stale_files()}
-    assert "fence.md" in stale
+    assert "README.md" in stale
     assert "spread.svg" in stale
-    assert "ban.md" not in stale
+    assert "ban.svg" not in stale
 
 
 @pytest.mark.parametrize("name", KINDS)

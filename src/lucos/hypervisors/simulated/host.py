@@ -43,7 +43,7 @@ class FleetSettings(msgspec.Struct, frozen=True):
     its size over `store_mibps`; 0 means no time. What a guest wrote to its disks goes to the store at
     `upload_mibps`, and to other hosts at `disk_copy_mibps`, likewise.
 
-    The terms from `setup_s` on change nothing by default. docs/how-to/simulator.md explains them.
+    The terms from `setup_s` on change nothing by default. docs/reference/scenarios.md explains them.
     """
 
     call_s: float = 0.005

@@ -82,7 +82,7 @@ FIGURES = {
 
 
 class Configuration(msgspec.Struct, frozen=True):
-    """The runs of one configuration. Fields are those of their summaries (docs/how-to/simulator.md).
+    """The runs of one configuration. Fields are those of their summaries (docs/reference/scenarios.md).
 
     `alike`: all seeds gave the same figures, so they are no sample. `one_load`: they had the same recording.
     """

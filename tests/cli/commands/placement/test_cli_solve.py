@@ -261,7 +261,6 @@ def test_the_tutorial_is_true(luc: Luc, tmp_path: Path, monkeypatch: pytest.Monk
     for name, text in [*blocks("json"), *blocks("plasma")]:
         if name:
             Path(name).write_text(text)
-    Path("broken.json").write_text(Path("cluster.json").read_text().replace('"cpu": 3', '"cpu": "3"', 1))
     shown = [text for name, text in blocks("console") if name == "tutorial"]
     assert len(shown) >= 6
     for text in shown:
