@@ -478,7 +478,8 @@ def _rest(steps: Any) -> str:
 
 def _size(problem: Problem) -> str:
     cluster = problem.cluster
-    return f"{len(cluster.nodes)} nodes, {len(cluster.vms)} VMs, {len(problem.constraints)} rules"
+    sizes = {"node": len(cluster.nodes), "VM": len(cluster.vms), "rule": len(problem.constraints)}
+    return ", ".join(counted(size, noun) for noun, size in sizes.items())
 
 
 def _document(problem: Problem, solution: Solution) -> bytes:
