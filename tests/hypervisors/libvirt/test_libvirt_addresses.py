@@ -69,7 +69,8 @@ def test_a_vm_without_slots_has_the_addresses_that_libvirt_gave_it(completed, ma
     for bus, nics, disks, extra in product(("virtio", "scsi", "sata"), (0, 2, 10), (0, 2, 3, 4, 16), extras):
         spec = vm(machine, bus, nics, disks, **extra)
         for xml in (bare(spec), bare(spec, [*GPU, DONGLE])):
-            assert addresses_of(completed(with_addresses(xml, spec))) == addresses_of(completed(xml)), spec
+            placed = completed(with_addresses(xml, spec)).replace("virtio-scsi", "any")
+            assert addresses_of(placed) == addresses_of(completed(xml)), spec
         if nics < 10:
             assert with_slots_in(completed(bare(spec)), spec).slots is UNSET
 
@@ -87,6 +88,16 @@ def test_changed_hardware_moves_no_nic_and_crosses_sites(completed):
         assert "boot" not in slots or slots["boot"] < slots["seed"]
         machine = Machine(1, 96, addresses=addresses_of(xml))
         assert addresses_of(completed(arrival_xml(bare(spec), machine))) == machine.addresses, (old, new)
+
+
+@pytest.mark.parametrize("machine", MACHINES)
+def test_all_scsi_controllers_are_virtio_unless_an_earlier_release_booted_the_vm(completed, machine):
+    spec = vm(machine, "scsi", disks=16)
+    for xml, count in ((with_addresses(bare(spec), spec), 3), (bare(spec), 1)):
+        source = completed(xml)
+        arrived = completed(arrival_xml(bare(spec), Machine(1, 96, addresses=addresses_of(source))))
+        assert source.count("model='virtio-scsi'") == arrived.count("model='virtio-scsi'") == count
+        assert addresses_of(arrived) == addresses_of(source)
 
 
 def test_a_pc_takes_more_devices_than_it_has_slots(completed):

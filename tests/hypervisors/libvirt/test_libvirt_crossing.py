@@ -168,6 +168,17 @@ def test_the_devices_of_vmware_cross(play):
     play(scenario)
 
 
+def test_a_second_scsi_controller_crosses(play):
+    async def scenario(cells, client):
+        disks = tuple(DataDisk(uuid4().hex[:8], 1) for _ in range(4))
+        spec = await client.boot(hardware=Hardware(disk_bus="scsi"), disks=disks)
+        await cells.transfer(spec, "h1", "scsi")
+        await cells.decide("h2", "scsi")
+        assert (await client.sample("h2"))[VM].state is VmState.RUNNING
+
+    play(scenario)
+
+
 def test_a_paused_guest_crosses_there_and_back_without_running(play):
     async def scenario(cells, client):
         with mock.patch(

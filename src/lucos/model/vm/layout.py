@@ -97,7 +97,7 @@ def _first_layout(spec: VmSpec, passed: Sequence[str]) -> Layout:
     names = _pci_names(spec, hardware, drives, passed)
     bridged = []
     if hardware.machine == "q35" and hardware.disk_bus in _DRIVES_PER_CONTROLLER:
-        # The controllers that libvirt adds are no PCI Express devices.
+        # The controllers that libvirt added up to 0.4.0 were no PCI Express devices.
         bridged = [name for name in names if kind_of(name) == hardware.disk_bus and not name.endswith(":0")]
     if bridged:
         names = [BRIDGE, *(name for name in names if name not in bridged)]

@@ -11,6 +11,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from lucos.hypervisors.libvirt.xml.domain import DATA_DEVICES, FIRST_DISK, device_of, mac_of_device
+from lucos.hypervisors.libvirt.xml.hardware import IO_THREAD
 from lucos.hypervisors.libvirt.xml.hostdevs import ALIAS
 from lucos.model import VmSpec
 from lucos.model.vm.hardware import NIC_SLOTS
@@ -19,6 +20,7 @@ from lucos.model.vm.slot import Slot
 
 ROOT_PORT = "pcie-root-port"
 BRIDGES = _Q35_BRIDGE, _PC_BRIDGE = "pcie-to-pci-bridge", "pci-bridge"
+_VIRTIO_SCSI = "virtio-scsi"
 _SPARE_PORTS = 4
 _PC_SLOTS = NIC_SLOTS["pc"]
 
@@ -27,6 +29,8 @@ def with_addresses(xml: str, spec: VmSpec) -> str:
     """Put the devices of a new domain in their slots."""
     domain = ElementTree.fromstring(xml)
     layout = layout_of(spec, passed_in(_devices(domain, spec)))
+    if domain.find(f"devices/controller[@model='{_VIRTIO_SCSI}']") is not None:
+        add_controllers(domain, [_VIRTIO_SCSI for name in layout if kind_of(name) == "scsi"][1:])
     last = max(slot.number for slot in layout.values() if slot.bus == "pci")
     ports = _count_ports(domain)
     if ports and spec.slots:
@@ -70,6 +74,9 @@ def add_controllers(domain: Element, names: Iterable[str]) -> None:
     """Declare the missing controllers among these devices. libvirt would add them at any address."""
     (devices,) = domain.findall("devices")
     wanted = Counter(map(kind_of, names))
+    for index in range(1, wanted[_VIRTIO_SCSI] + 1):
+        controller = SubElement(devices, "controller", type="scsi", model=_VIRTIO_SCSI, index=str(index))
+        SubElement(controller, "driver", iothread=str(IO_THREAD))
     for kind in (ROOT_PORT, *BRIDGES, "scsi", "sata"):
         attributes = {"type": kind} if kind in ("scsi", "sata") else {"type": "pci", "model": kind}
         alike = [it for it in devices.iterfind("controller") if attributes.items() <= it.attrib.items()]
@@ -110,22 +117,43 @@ def _count_ports(domain: Element) -> int:
     return len(domain.findall(f"devices/controller[@model='{ROOT_PORT}']"))
 
 
-def _devices(domain: Element, spec: VmSpec) -> dict[str, Element]:
-    kinds: dict[tuple[str, str], list[Element]] = {}
+def numbered_devices(domain: Element) -> dict[str, Element]:
+    """The devices as KIND:NUMBER, which is the same before and after libvirt has completed the XML.
+
+    Sites exchange these names, also with 0.4.0.
+    """
+    kinds: dict[str, list[Element]] = {}
     for device in domain.iterfind("devices/*"):
-        kinds.setdefault((device.tag, device.get("type", "")), []).append(device)
-    kinds.pop(("hostdev", "usb"), None)
-    return {_name(it, index, spec): it for alike in kinds.values() for index, it in enumerate(alike)}
+        if (device.tag, device.get("type")) != ("hostdev", "usb"):
+            kinds.setdefault(_kind(device), []).append(device)
+    return {f"{kind}:{index}": it for kind, alike in kinds.items() for index, it in enumerate(alike)}
 
 
-def _name(device: Element, index: int, spec: VmSpec) -> str:
+def _kind(device: Element) -> str:
+    match device.tag:
+        case "controller" if device.get("model") == _VIRTIO_SCSI and device.get("index", "0") != "0":
+            return _VIRTIO_SCSI  # a VM that 0.4.0 has booted has libvirt's default model there
+        case "controller":
+            return device.get("model" if device.get("type") == "pci" else "type", "")
+        case "disk":
+            serial = device.findtext("serial")
+            return f"disk:{serial}" if serial else device_of(device)
+        case _:
+            return device.tag
+
+
+def _devices(domain: Element, spec: VmSpec) -> dict[str, Element]:
+    return {_layout_name(it, name, spec): it for name, it in numbered_devices(domain).items()}
+
+
+def _layout_name(device: Element, numbered: str, spec: VmSpec) -> str:
+    """A name that stays when other devices come and go."""
+    kind, _, index = numbered.rpartition(":")
     match device.tag:
         case "interface":
             return nic_name(spec, mac_of_device(device))
-        case "disk" if serial := device.findtext("serial"):
-            return f"disk:{serial}"
-        case "disk" if device.get("device") == "disk":
-            return BOOT if device_of(device) == FIRST_DISK else SEED
+        case "disk" if device.get("device") == "disk" and not device.findtext("serial"):
+            return BOOT if kind == FIRST_DISK else SEED
         case "hostdev":
             alias = "".join(it.attrib["name"] for it in device.iterfind("alias"))
             return f"hostdev:{alias.removeprefix(ALIAS) if alias.startswith(ALIAS) else index}"
@@ -136,4 +164,4 @@ def _name(device: Element, index: int, spec: VmSpec) -> str:
         case "controller":
             return f"{device.get('type')}:{device.get('index', index)}"
         case _:
-            return device.tag
+            return kind
