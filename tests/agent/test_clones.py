@@ -10,6 +10,7 @@ from lucos.api import requests as r
 from lucos.common.errors import AlreadyExists, Forbidden, InputError, Refused, UnknownObject
 from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.environments.records.ves import VES
+from lucos.hypervisors.common.guest.identity import words_of
 from lucos.model import CloudInit, Hardware, Platform, Resources, VmSpec
 from lucos.model.ve.edits import Edits
 from lucos.model.vefile import VeFile
@@ -93,9 +94,28 @@ def test_a_clone_has_its_own_identity_and_a_file_that_describes_it(luc, target, 
     assert [(disk.name, disk.seen_as) for disk in applied.disks] == [("data-t", "data")]
 
 
+def test_a_copied_disk_returns_to_its_clone_under_the_name_that_the_guest_knows(luc):
+    def reattach(disk, vm):
+        luc.root(r.DetachDisk(disk))
+        luc.root(r.AttachDisk(disk, vm))
+        return running(luc, vm).disks[-1].seen_as
+
+    luc.root(r.Run(file=VeFile(WIKI)))
+    luc.root(r.Clone("wiki", "t"))
+    assert [reattach("data-t", vm) for vm in ("t.db", "t.web", "t.db")] == ["data-t", "data", "data-t"]
+    assert [reattach(disk, "t.web") for disk in ("data", "data-t")] == ["data", "data-t"]
+
+
+def test_the_clone_of_a_mini_guest_is_on_its_lan(luc):
+    luc.root(r.Run(file=VeFile(WIKI.partition("[cloud-init]")[0])))
+    luc.root(r.Clone("web", "t"))
+    assert "luc.lan=dhcp" in words_of(running(luc, "t.t"))
+
+
 @pytest.mark.slow
 def test_clones_never_take_the_address_of_the_original(luc):
-    luc.root(r.Run(file=VeFile(WIKI.partition("[cloud-init]")[0])))
+    add_image(luc.agent.config, "appliance")
+    luc.root(r.Run(file=VeFile(WIKI.partition("[cloud-init]")[0].replace("mini", "appliance"))))
     for request, kind, said in (
         (r.Clone("web", "wiki"), AlreadyExists, "exists already"),
         (r.Clone("web", "a.b"), InputError, "cannot be the name"),

@@ -97,7 +97,8 @@ def _identity_keys(ve: VirtualEnvironment) -> list[str]:
 
 def _with_identity(original: VmSpec, copy: VmSpec, request: Clone, random: Random) -> VmSpec:
     # Without cloud-init, the guest would use the original's static address or DHCP client id.
-    connects = original.cloud_init is not None or original.fresh
+    # The mini guest gets its address from its host at each boot.
+    connects = original.cloud_init is not None or original.fresh or original.image.partition("@")[0] == "mini"
     macs = {link.mac: lan_mac(random.randrange(2**40)) for link in original.links}
     links = [LanLink(link.lan if connects else "", mac=macs[link.mac]) for link in original.links]
     if request.address or request.gateway:

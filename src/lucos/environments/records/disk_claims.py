@@ -24,6 +24,7 @@ class DiskRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """A data disk, attached to `vm` ("": detached). `done` names a running command that blocks attaching.
 
     `owner` is the user who created the disk; "" if an earlier release wrote the record.
+    `former_serial`: the UUID of the VM whose guest knew this copy by another name, and that name.
     """
 
     disk: DataDisk
@@ -31,6 +32,7 @@ class DiskRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     done: str = ""
     owner: str = ""
     tags: tuple[str, ...] = ()
+    former_serial: tuple[str, str] | None = None
 
 
 DISKS = Table("disk/", DiskRecord, owner=Owner.DISK)

@@ -130,8 +130,7 @@ async def _attach(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
             raise Refused(
                 f"the guest of {vm} knows its disk {copy} as {name}", hint=f"luc disk detach {copy}"
             )
-        serial = next((each.serial for each in spec.disks if each.name == name), "")
-        disk = replace(await claim_one(ctx, record.disk, vm), serial=serial)
+        disk = replace(await claim_one(ctx, record.disk, vm), serial=_serial_in(spec, record))
         disks = (*(each for each in spec.disks if each.name != name), disk)
         await record_change(ctx, ve, vm, disks=disks, slots=_slots_for(survey, spec, disks))
         if request.from_store:
@@ -146,6 +145,14 @@ async def _attach(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
     return Outcome(name, True, node=node, note=f"{vm} has it")
 
 
+def _serial_in(spec: VmSpec, record: DiskRecord) -> str:
+    """A copy that returns to its VM gets the name by which the guest mounts it, if that is still free."""
+    uuid, serial = record.former_serial or ("", "")
+    if uuid != spec.uuid or any(disk.seen_as == serial for disk in spec.disks):
+        serial = ""
+    return next((disk.serial for disk in spec.disks if disk.name == record.disk.name), serial)
+
+
 async def _detach(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) -> Outcome:  # noqa: ARG001
     name, vm = record.disk.name, record.vm
     if not vm:
@@ -158,6 +165,9 @@ async def _detach(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
             check_unprotected(ve, [vm], f"lose its disk {name}")
             check_still(survey, ve.name, [vm])
             check_no_checkpoint(survey, ve.name, [vm])  # closing the disk would abort its upload
+            if serial := _serial_in(spec, record):
+                former = spec.uuid, serial
+                await DISKS.update(ctx.calls, name, lambda it: it and replace(it, former_serial=former))
             disks = tuple(disk for disk in spec.disks if disk.name != name)
             node, answer = await _set_disks(ctx, survey, ve, spec, disks)
             if answer and not answer.ok:
