@@ -299,11 +299,15 @@ def forget_disks(lab: str) -> None:
     """Delete a lab's VM disks and job files from the machine's image store. The lab must be stopped."""
     with suppress(LucError, OSError):
         JobFiles(lambda: Library(STORE.parent), data_dir(lab) / "pki/ca.pem").keep_only((), young_s=0.0)
+    deleted = set()
     with closing(Library(STORE.parent)) as images:
         for folder in data_dir(lab).glob("*/var/lib/luc/guests"):
             with suppress(LucError):  # the lab is removed in any case
                 for state in folder.glob(f"*/{MIRROR_STATE}"):
                     Mirror.delete(state.parent, images.blobs)
+                    deleted.add(state.parent.name)
+        with suppress(LucError):
+            images.release_volumes(deleted)
 
 
 def _make_run_dir(host: Host) -> None:

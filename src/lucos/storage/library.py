@@ -14,7 +14,7 @@ import fcntl
 import os
 import time
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from threading import Event, Thread
@@ -39,7 +39,7 @@ from lucos.images.stores.base import StoreFull
 from lucos.images.stores.files import FileStore
 from lucos.images.stores.outages import paced, patient_progress, retried
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.model.vm.volume import TRASH_SUFFIX, may_be_volume, seal_of
+from lucos.model.vm.volume import TRASH_SUFFIX, may_be_volume, memory_seal, seal_of
 
 DOWNLOADS = "downloads"
 SENDING = "sending"
@@ -448,6 +448,14 @@ class Library:
         _check_not_in_trash(reference.partition("@")[0])
         self.catalogue.drop(reference)
 
+    def release_volumes(self, disks: Container[str]) -> None:
+        """Let `remove` take the boot disks and saved memory whose writers were deleted with their cluster."""
+        generations = Generations(self.blobs)
+        for name in (it.name for it in self.catalogue.all() if not it.name.endswith((OF_DISK, TRASH_SUFFIX))):
+            if (disk := generations.writer(name)) in disks:
+                generations.drop_journals(name, disk)
+                generations.end(name, disk, vacant=True)
+
     def check_unused(self, image: Named) -> None:
         """Raise `Refused` if the image belongs to a volume."""
         name, generations = image.name, Generations(self.blobs)
@@ -457,9 +465,10 @@ class Library:
         if self.blobs.node and image.about.get("of") == "copy" and name.startswith(f"{STANDBY}-"):
             hint = "luc site protect VE --from SITE --undo deletes the copy"
             raise Refused(f"{name} is a disk of another site's VE", hint=hint)
-        if image.about.get("of") == "seal" and any(
+        is_seal = image.about.get("of") == "seal" and any(
             it.blob == image.about["volume"] for it in self.catalogue.all()
-        ):
+        )
+        if is_seal or (memory_seal(name) and generations.is_taken(name)):
             raise Refused(f"{name} belongs to a checkpoint", hint="luc checkpoint rm deletes that")
         if name.endswith(OF_DISK):
             disk = name.removesuffix(OF_DISK)

@@ -175,6 +175,23 @@ def test_the_image_of_a_disk_gets_its_owner(host: HostOfDisks, blobs: Blobs) -> 
     assert Catalogue(blobs).get("shop-db").owner == "anna"
 
 
+@pytest.mark.parametrize(
+    ("name", "hint"), [("lab.db", "luc rm"), (f"lab.{'0' * 16}+memory", "luc checkpoint rm")]
+)
+def test_what_a_removed_lab_has_left_can_be_removed(
+    blobs: Blobs, tmp_path: Path, name: str, hint: str
+) -> None:
+    images = Library(tmp_path / "state", blobs)
+    images.catalogue.add(name, blobs.create())
+    Generations(blobs).begin(name, SECOND)
+    images.release_volumes({THIRD})  # of another lab
+    with pytest.raises(Refused) as refused:
+        images.remove(name)
+    assert refused.value.hint.startswith(hint)
+    images.release_volumes({SECOND})
+    images.remove(name)
+
+
 def test_users_cannot_remove_what_a_volume_needs(host: HostOfDisks, blobs: Blobs, tmp_path: Path) -> None:
     images = Library(tmp_path / "state", blobs)
     for state in ("is stopped", "runs"):
