@@ -43,6 +43,7 @@ def test_a_dcmi_reading_counts_while_the_meter_is_active(monkeypatch, state, wat
 
 
 def reply_with(monkeypatch, reply):
+    monkeypatch.setattr(redfish, "_last_meters", {})
     monkeypatch.setattr(redfish_transport, "exchange", lambda _, request: reply(request))
 
 
@@ -63,11 +64,31 @@ def test_a_blade_is_found_by_its_uuid_and_needs_its_own_meter(monkeypatch):
         "/meter": {"PowerWatts": {"Reading": 180.5}},
     }
     reply_with(monkeypatch, lambda request: (200, "", json.dumps(tree[request.path_url]).encode()))
-    assert redfish.watts(blade := redfish.probe(BMC).bmc) == 180.5
     tree["/chassis"]["Links"] = {"ComputerSystems": blades}
-    assert redfish.watts(blade) is None
+    assert redfish.watts(blade := redfish.probe(BMC).bmc) is None
+    del tree["/chassis"]["Links"]
+    assert redfish.watts(blade) == 180.5
     with pytest.raises(Refused, match="has 2 systems"):
         redfish.probe(replace(BMC, uuid=""))
+
+
+def test_the_meter_is_searched_again_only_when_it_has_no_reading(monkeypatch):
+    def reply(request):
+        asked.append(request.path_url)
+        return 200, "", json.dumps(tree.get(request.path_url, {})).encode()
+
+    reply_with(monkeypatch, reply)
+    for path in ("/meter", "/moved"):
+        tree = {
+            "/own": {"Links": {"Chassis": [{"@odata.id": "/case"}]}},
+            "/case": {"EnvironmentMetrics": {"@odata.id": path}},
+            path: {"PowerWatts": {"Reading": 90}},
+        }
+        for _ in range(2):
+            asked = []
+            assert redfish.watts(replace(BMC, system="/own")) == 90
+        assert asked == [path]
+    assert redfish.watts(replace(BMC, system="/other")) is None
 
 
 @pytest.mark.parametrize(

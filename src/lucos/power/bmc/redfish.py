@@ -10,7 +10,7 @@ import ssl
 import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from msgspec.structs import replace
@@ -45,6 +45,16 @@ REDIRECTS_MAX = 2
 
 # sushy logs the BMC's own words, which may echo the password.
 logging.getLogger("sushy").setLevel(logging.CRITICAL)
+
+
+class _Meter(NamedTuple):
+    system_url: str
+    resource: str
+    path: str
+
+
+_last_meters: dict[str, _Meter] = {}
+"""By host."""
 
 
 def probe(bmc: Bmc) -> Probe:
@@ -83,14 +93,24 @@ def switch_on(bmc: Bmc) -> None:
 def watts(bmc: Bmc) -> float | None:
     """Reads the documents directly, as sushy has no fields for power meters."""
     with _session(bmc) as session:
-        for chassis in _own_chassis(session, bmc.system):
-            for resource, places in _METERS.items():
-                meter = _optional(session, _text(chassis, resource, _LINK))
-                for keys in places:
-                    with suppress(ValueError):
-                        if 0 < (reading := float(str(_at(meter, *keys)))) < _NO_READING_W:
-                            return reading
+        for meter in _meters(session, bmc):
+            document = _optional(session, meter.path)
+            for keys in _METERS[meter.resource]:
+                with suppress(ValueError):
+                    if 0 < (reading := float(str(_at(document, *keys)))) < _NO_READING_W:
+                        _last_meters[bmc.node] = meter
+                        return reading
     return None
+
+
+def _meters(session: PinnedConnector, bmc: Bmc) -> Iterator[_Meter]:
+    """The meter of the last reading comes first, as a search takes several slow requests."""
+    system_url = bmc.address + bmc.system
+    if (last := _last_meters.get(bmc.node)) and last.system_url == system_url:
+        yield last
+    for chassis in _own_chassis(session, bmc.system):
+        for resource in _METERS:
+            yield _Meter(system_url, resource, _text(chassis, resource, _LINK))
 
 
 def _own_chassis(session: PinnedConnector, system: str) -> Iterator[object]:
