@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
-
-import tomlkit
 
 from lucos.agent.tables import TABLES
 from lucos.api import requests
@@ -15,6 +12,7 @@ from lucos.cluster.join import systemd
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import Refused
 from lucos.common.plain import listed
+from lucos.common.toml_editor import TomlEditor
 from lucos.control.config import AgentConfig, load_config
 from lucos.control.federation.directory import check_name
 from lucos.sites.split.participant import Participant
@@ -30,9 +28,9 @@ def set_site(file: Path, site: str, confirm: Callable[[str], None]) -> str:
         site = _checked(config, site)
     effects = "Rules that name sites may then migrate VMs. An autonomous site keeps its name."
     confirm(f"restart the agent of {node} in the site {site}? {effects}")
-    document: Any = tomlkit.parse(file.read_text())
-    document["agent"]["site"] = site
-    write_durably(file.resolve(), tomlkit.dumps(document).encode())
+    editor = TomlEditor(file.read_text())
+    editor.data["agent"]["site"] = site
+    write_durably(file.resolve(), editor.text.encode())
     if not systemd.manages(file):
         return f"{node} is in {site} once you restart its agent and its disk service"
     systemd.stop_agent()

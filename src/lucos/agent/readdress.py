@@ -14,10 +14,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any
 
 import msgspec
-import tomlkit
 from msgspec.structs import replace
 
 from lucos.actors.ports import RegistryGet
@@ -41,6 +39,7 @@ from lucos.common.atomic_files import write_durably
 from lucos.common.errors import InputError, LucError, Refused, Unreachable
 from lucos.common.plain import listed
 from lucos.common.retries import Attempts, poll
+from lucos.common.toml_editor import TomlEditor
 from lucos.control.config import AgentConfig, load_config
 from lucos.control.roster import NAMES
 from lucos.disks.service import control
@@ -307,7 +306,7 @@ class _Move:
     def _write_configuration(self) -> None:
         config, change, file = self._old, self._change, Path(self._change.file).resolve()
         seeds = tuple(at_port(self._hosts[node], config.agent.membership_port) for node in self._others)
-        document: Any = tomlkit.parse(file.read_text())
+        editor = TomlEditor(file.read_text())
         for table, key, value in (
             ("agent", "listen", change.listen),
             ("agent", "seeds", seeds[:SEEDS_MAX] or config.agent.seeds),
@@ -316,10 +315,10 @@ class _Move:
             ("images", "stores", self._stores()),
         ):
             if value != getattr(getattr(config, table), key):
-                document.setdefault(table, {})[key] = value
+                editor.data.setdefault(table, {})[key] = [*value] if isinstance(value, tuple) else value
         if (relay := config.network.relay) and relay.node in change.others:
-            document["network"]["relay"]["address"] = change.others[relay.node]
-        write_durably(file, tomlkit.dumps(document).encode())
+            editor.data["network"]["relay"]["address"] = change.others[relay.node]
+        write_durably(file, editor.text.encode())
 
     async def _update_members(self, owners: Mapping[str, str]) -> bool:
         """Record the voters' new addresses in etcd. Returns False without a quorum."""
