@@ -8,9 +8,10 @@ import sys
 from pathlib import Path
 
 _BEGIN = """
-import resource, sys
+import faulthandler, resource, sys
 from lucos.actors.process import set_up_process
 set_up_process()
+assert faulthandler.is_enabled()
 files = [open("/dev/null") for _ in range(200)]
 open(sys.argv[1], "w").close()
 """

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import faulthandler
 import os
 import pwd
 import resource
 import signal
 from threading import Event, Thread
 
+_STDERR_FD = 2
 _NO_LOGIN = 2**32 - 1
 
 
@@ -16,6 +18,7 @@ def set_up_process() -> None:
 
     The default limit is 1024, which the disks of some 100 VMs use up.
     """
+    faulthandler.enable(_STDERR_FD)  # a crash in native code would leave no trace in the journal
     os.umask(0o077)
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
