@@ -83,7 +83,7 @@ async def ve_from(
 async def drafted(context: Context, record: VirtualEnvironment, vms: Sequence[VmSpec], edits: Edits) -> Draft:
     def edit(_diagnostics: _Diagnostics) -> Draft:
         draft = edited(record, vms, edits)
-        _bytes_left_after(record.name, draft.ve.vms)
+        _check_size(draft.ve)
         return draft
 
     return await _off_loop(context, edit)
@@ -231,12 +231,18 @@ async def _off_loop(context: Context, read: Callable[[_Diagnostics], T]) -> T:
 
 
 def _allowed(context: Context, ve: VirtualEnvironment) -> VirtualEnvironment:
-    _bytes_left_after(ve.name, ve.vms)
+    _check_size(ve)
     _check_reach(context, ve.constraints, ve.vms)
     return ve
 
 
-def _bytes_left_after(what: str, vms: Iterable[VmSpec], available_bytes: int = REQUEST_BYTES_MAX) -> int:
+def _check_size(ve: VirtualEnvironment) -> None:
+    """Default values do not count: the registry compresses them, and each host gets only its own VMs."""
+    defaults_bytes = len(ve.vms) * len(msgspec.json.encode(VmSpec("", "", "")))
+    _bytes_left_after(ve.name, ve.vms, REQUEST_BYTES_MAX + defaults_bytes)
+
+
+def _bytes_left_after(what: str, vms: Iterable[VmSpec], available_bytes: int) -> int:
     """Subtract the VMs' encoded size from the request size limit. Raises `InputError` if it is exceeded.
 
     Counts VM by VM: each VM carries its rules, so a short file can expand to gigabytes.
