@@ -326,11 +326,15 @@ class GuestRan(msgspec.Struct, frozen=True):
 
 @ready
 class Login(msgspec.Struct, frozen=True):
-    """`user`: the account that the VE file names. `host_key`: the VM's ssh host key, if LUC OS made it."""
+    """`user`: the account that the VE file names. `host_key`: the VM's ssh host key, if LUC OS made it.
+
+    `other_host_keys`: those that the VM's user data sets.
+    """
 
     vm: str
     user: str = ""
     host_key: str = ""
+    other_host_keys: tuple[str, ...] = ()
 
 
 @ready

@@ -168,6 +168,28 @@ def test_the_agent_reads_only_the_files_that_it_is_sent(story: Story, tmp_path: 
     assert story.record.vms[0].cloud_init.user_data == "#!/bin/sh\n"
 
 
+@pytest.mark.parametrize(
+    ("config", "is_checked", "others"),
+    [
+        ("runcmd: [date]", True, ()),
+        ("ssh_keys: {rsa_private: secret, rsa_public: ssh-rsa AAAAB3 root@db}", True, ("ssh-rsa AAAAB3",)),
+        ("ssh_keys: {ed25519_private: secret}", False, ()),
+        ("vendor_data: {enabled: false}", False, ()),
+    ],
+)
+def test_ssh_expects_the_host_keys_of_the_user_data(story: Story, config, is_checked, others) -> None:
+    story.do(requests.Run(file=VeFile(f'{TEXT}[cloud-init]\nuser_data = "#cloud-config\\n{config}\\n"\n')))
+    login = story.do(requests.Login("db"))
+    assert (bool(login.host_key), login.other_host_keys) == (is_checked, others)
+
+
+def test_a_fleet_may_have_ten_thousand_vms(story: Story) -> None:
+    agent = SimulatedAgent(story.luc, "h1")
+    context = Context(agent, Caller("anna", None, frozenset(Permission)), ignore)
+    fleet = agent.run(ve_files.fleet_from(context, None, VeFile(f"{TEXT}count = 2\n"), 10_000))
+    assert len(fleet.ve.vms) == 10_000
+
+
 def test_a_short_file_cannot_describe_more_than_an_agent_takes(story: Story) -> None:
     text = f"{TEXT}count = 2000\n[constraints]\nplasma = 'ban($ALL_VMS, {{@h1}});'\n"
     with pytest.raises(InputError, match="too large"):

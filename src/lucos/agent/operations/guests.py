@@ -32,6 +32,7 @@ from lucos.environments.name_lookup import (
     resolve_vm,
     ve_of,
 )
+from lucos.environments.vefile.identity import public_host_keys
 from lucos.hypervisors.ssh_host_keys import host_key
 from lucos.model import Event
 from lucos.model.events import EventKind
@@ -153,5 +154,7 @@ async def login(context: Context, request: requests.Login) -> Login:
     cloud_init = next((spec.cloud_init for spec in ve.vms if spec.id == vm), None) if ve else None
     if cloud_init is None:
         return Login(vm)
-    seed = cloud_init.host_seed
-    return Login(vm, cloud_init.user, seed and host_key(seed, cloud_init.identity or vm).public)
+    seed, other_keys = cloud_init.host_seed, public_host_keys(cloud_init.user_data)
+    if not seed or other_keys is None:
+        return Login(vm, cloud_init.user)
+    return Login(vm, cloud_init.user, host_key(seed, cloud_init.identity or vm).public, other_keys)

@@ -66,9 +66,13 @@ def config_warnings(configs: Sequence[Config], cloud_init: CloudInit) -> Iterato
         merged |= config.values
     if not own_merging:
         yield from _of_accounts(merged, cloud_init)
-    vendor = merged.get("vendor_data")
-    if isinstance(vendor, dict) and not is_true(vendor.get("enabled", True)):
+    if not reads_vendor_data(merged):
         yield "without vendor_data, guests lack cloud-init.user, their host key and the names of other VMs"
+
+
+def reads_vendor_data(config: Mapping[Any, Any]) -> bool:
+    vendor = config.get("vendor_data")
+    return not isinstance(vendor, dict) or is_true(vendor.get("enabled", True))
 
 
 def _of_keys(config: Config) -> Iterator[str]:

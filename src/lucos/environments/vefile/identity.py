@@ -8,12 +8,13 @@ from functools import lru_cache
 from typing import Any
 
 from lucos.common.plain import listed
-from lucos.environments.vefile.cloud_config import is_true
+from lucos.environments.vefile.cloud_config import is_true, reads_vendor_data
 from lucos.environments.vefile.user_data import TEMPLATED, merged_config
 from lucos.model import VmSpec
 
 NAME_KEYS = ("hostname", "fqdn", "preserve_hostname")
 _SETS_IDENTITY = re.compile(r"hostnamectl|/etc/hostname|ssh_host_")
+_PUBLIC_KEY = re.compile(r"[a-z0-9-]+ AAAA[A-Za-z0-9+/=]+")
 # A top-level key of YAML, with the indented lines of its value.
 _ENTRY = r"""(?m)^["']?{key}["']?[ \t]*:.*(?:(?:\n(?:#.*)?)*\n[ \t].*)*\n?"""
 
@@ -27,6 +28,16 @@ def identity_keys(user_data: str) -> list[str]:
     fixes["preserve_hostname"] = is_true(config.get("preserve_hostname"))
     fixes["ssh_deletekeys"] = not is_true(config.get("ssh_deletekeys", True))
     return [key for key, is_fixed in fixes.items() if is_fixed]
+
+
+def public_host_keys(user_data: str) -> tuple[str, ...] | None:
+    """The ssh host keys that the user data sets. None if only the guest knows its keys."""
+    config, _ = merged_config(user_data)
+    if not (isinstance(keys := config.get("ssh_keys"), dict) and keys):
+        return () if reads_vendor_data(config) else None
+    kinds = [name.removesuffix("_private") for name in map(str, keys) if name.endswith("_private")]
+    found = [_PUBLIC_KEY.match(str(keys.get(f"{kind}_public"))) for kind in kinds]
+    return tuple(key[0] for key in found if key) if all(found) else None
 
 
 def _is_templated(value: Any) -> bool:

@@ -26,7 +26,7 @@ KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIE"
 def ssh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[str]]:
     """Run `luc ssh` with a program in the place of ssh; its arguments."""
     program = tmp_path / "ssh"
-    program.write_text('#!/bin/sh\nfor word; do echo "$word"; done\n')
+    program.write_text('#!/bin/sh\nfor word; do printf "%s\\n" "$word"; done\n')
     program.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
 
@@ -38,10 +38,10 @@ def ssh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[s
 
 
 def test_ssh_knows_the_vm_and_asks_nothing(agent: FakeAgent, ssh: Callable[..., list[str]]) -> None:
-    agent.answers["login"] = Login("shop.web1", "anna", KEY)
+    agent.answers["login"] = Login("shop.web1", "anna", KEY, ("ssh-rsa AAAAB3",))
     *options, end, vm, command, argument = ssh("web1", "ls", "-l")
     assert (end, vm, command, argument) == ("--", "shop.web1", "ls", "-l")
-    assert f"KnownHostsCommand=/bin/echo shop.web1 {KEY}" in options
+    assert rf"KnownHostsCommand=/bin/echo -e shop.web1 {KEY}\nshop.web1 ssh-rsa AAAAB3" in options
     assert {"StrictHostKeyChecking=yes", "HostKeyAlias=shop.web1", "User=anna"} < set(options)
     assert any(option.endswith(f"forward --socket {agent.path} - shop.web1:22") for option in options)
 

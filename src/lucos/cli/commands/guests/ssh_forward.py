@@ -75,8 +75,9 @@ def ssh_command(client: Client, name: str, user: str, *more: str) -> list[str]:
     if not shutil.which("ssh"):
         raise EnvironmentMissing("the program ssh is absent", hint="apt-get install openssh-client")
     login = client.call(requests.Login(name))
+    keys = login.host_key, *login.other_host_keys
     if client.site and not re.fullmatch(
-        r"\w[\w.-]*:[\w.-]*:[\w+/= @.-]*", f"{login.vm}:{login.user}:{login.host_key}"
+        r"\w[\w.-]*:[\w.-]*:[\w+/= @.-]*", f"{login.vm}:{login.user}:{' '.join(keys)}"
     ):
         raise Refused(f"the site {client.site} sent an invalid VM name, user or host key")
     vm = f"{client.site}/{login.vm}" if client.site else login.vm
@@ -85,7 +86,8 @@ def ssh_command(client: Client, name: str, user: str, *more: str) -> list[str]:
     )
     options = [f"ProxyCommand={proxy.replace('%', '%%')}", f"HostKeyAlias={vm}", *more]
     if login.host_key:
-        options += [f"KnownHostsCommand=/bin/echo {vm} {login.host_key}", "StrictHostKeyChecking=yes"]
+        known_hosts = r"\n".join(f"{vm} {key}" for key in keys)
+        options += [f"KnownHostsCommand=/bin/echo -e {known_hosts}", "StrictHostKeyChecking=yes"]
     if user or login.user:
         options.append(f"User={user or login.user}")
     arguments = [word for option in options for word in ("-o", option)]
