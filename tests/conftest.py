@@ -64,3 +64,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 def pytest_collection_finish() -> None:
     gc.freeze()  # or each garbage collection would walk all modules and thousands of tests
+
+
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """Name a failure at once, as a long suite prints its summary hours later."""
+    if report.failed:
+        errors = [line for line in report.longreprtext.splitlines() if line.startswith(("E ", "> "))]
+        print(f"\n{report.nodeid} failed:", *errors[:12], sep="\n", flush=True)
