@@ -46,6 +46,8 @@ async def check_standby(context: Context, ve: VirtualEnvironment) -> None:
         if site not in sites.others and not record:
             shared = 'between sites that share a registry, use replica = "other-site"'
             hint = f"name one of: {listed(sites.others)}" if sites.others else shared
+            if sites.others and site == sites.name:
+                hint = f"if {ve.name} is in another site, add --site SITE; otherwise {hint}"
             raise InputError(
                 f"{ve.name} cannot be copied to {site}: it is no other autonomous site", hint=hint
             )
