@@ -284,7 +284,7 @@ def check_pools(survey: Surveyed, vm: VmSpec, running: Instance | None = None) -
     if nodes and not survey.partial and all(node.lacked_pool(vm) for node in nodes):
         hint = "luc pool ls lists the pools, and luc pool add adds one"
         lacked = sorted({node.lacked_pool(vm) for node in nodes})
-        raise Refused(f"{vm.id} asks for the pool {' with '.join(lacked)}, which no host has", hint=hint)
+        raise Refused(f"{vm.id} asks for {' with '.join(lacked)}, which no host has", hint=hint)
     if running and running.node:
         pool = vm.pool_of()
         moving_mib = {pool: running.disk_mib - (running.pool_mib or {}).get(pool, 0)}

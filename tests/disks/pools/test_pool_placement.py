@@ -62,7 +62,7 @@ def call(tmp_path_factory):
 
 
 def test_vms_start_and_stay_where_their_pool_is_usable(call):
-    with pytest.raises(LucError, match="the pool fats, which no host has"):
+    with pytest.raises(LucError, match="asks for the pool fats, which no host has"):
         call(requests.Run(file=VeFile(FILE.replace("fast", "fats"))))
     call(requests.Run(file=VeFile(FILE)))
     assert {row.node for row in call(requests.Ps())} == {"h4"}
