@@ -12,7 +12,7 @@ builds = $(shell sed -n '/^\[$1\]$$/,/^\[/s/^builds = "\(.*\)"/\1/p' tests/suite
 ALIASES := $(shell sed -n 's/^\[\([a-z0-9-]*\)\]$$/test-\1/p' tests/suites.toml) \
 	campaign campaign-servers explore fuzz histories-servers
 
-.PHONY: help setup image demo deb check test suites release-check release-status release-record lint docs \
+.PHONY: help setup image demo deb repository check test suites release-check release-status release-record lint docs \
 	bench-placement bench-sim bench-images clean $(ALIASES)
 
 help:  ## this list
@@ -53,6 +53,11 @@ $(ALIASES): $$(call builds,$$(patsubst test-%,%,$$@))
 
 deb: setup  ## dist/luc_VERSION_amd64.deb, for servers with Debian 12 or 13
 	@scripts/build-deb.sh
+
+repository: $(if $(KEY),$(if $(PACKAGE),,deb))  ## add the package to an apt repository in FOLDER, signed with the gpg key KEY
+	$(if $(KEY),,$(error name your gpg key: make repository KEY=you@example.org. See docs/how-to/upgrade.md))
+	@python3 scripts/publish_repository.py --key "$(KEY)" --keep $(or $(KEEP),3) \
+		$(or $(PACKAGE),dist/luc_*.deb) $(or $(FOLDER),dist/repository)
 
 lint: setup  ## style, types and the import direction
 	$(BIN)/ruff check

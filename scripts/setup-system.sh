@@ -22,6 +22,7 @@ PACKAGES=(
     busybox-static cpio kmod xz-utils lzop syslinux mtools tcc nftables iproute2 util-linux util-linux-extra procps
     fuse3 libnbd-bin fio etcd-server wireguard-tools wireguard-go
     debootstrap mmdebstrap fdisk xorriso systemd-container tcpdump openssh-client e2fsprogs libfaketime
+    apt-utils gpg gpg-agent curl
 )
 # Labs and tests start these programs themselves. Their services, which would start at once, are left out.
 SERVICES=(etcd)
