@@ -237,25 +237,30 @@ def upgrade(
     only: Sequence[str] = (),
     restart_vms: bool = False,
     downtime: bool = False,
+    version: str = "",
 ) -> str:
     """Run a rolling upgrade. This process coordinates it, because the local agent restarts."""
+    from contextlib import nullcontext
+
+    from lucos.api import requests
     from lucos.api.client import Client
     from lucos.api.login import SCHEME
     from lucos.cluster.upgrade.all_sites import upgrade_sites
+    from lucos.cluster.upgrade.apt_source import fetched_package
     from lucos.cluster.upgrade.package import latest_package
     from lucos.cluster.upgrade.rollout import Rollout
     from lucos.common.errors import Refused
 
-    package, client = latest_package(files), Client(socket)
+    client = Client(socket)
     if client.path.startswith(SCHEME):
-        raise Refused(
-            "luc cluster upgrade works only on a host itself",
-            hint="copy the package there, and type it as root",
+        raise Refused("luc cluster upgrade works only on a host itself", hint="type it there as root")
+    if not files:  # a stopped agent or a mistyped site fails before the download
+        client.call(requests.SitesToUpgrade((*only,)))
+    with nullcontext(latest_package(files)) if files else fetched_package(version, say) as package:
+        rollout = Rollout(
+            client, package, say, reboot, ignore, timeout_s, restart_vms=restart_vms, downtime=downtime
         )
-    return upgrade_sites(
-        Rollout(client, package, say, reboot, ignore, timeout_s, restart_vms=restart_vms, downtime=downtime),
-        only,
-    )
+        return upgrade_sites(rollout, only)
 
 
 def examine(config: Path) -> list[Finding]:

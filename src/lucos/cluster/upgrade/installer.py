@@ -199,7 +199,7 @@ class Installer(Controller):
         if why := incompatibility(sent, node, architecture, lucos.__version__, installed):
             raise Refused(why)
         package.run("systemctl", "reset-failed", UNIT)
-        if (begun := package.run(*package.install_command(self._folder))).returncode:
+        if (begun := package.run(*package.install_command(sent))).returncode:
             raise OperationFailed(f"{node} cannot start apt: {last_lines(begun.stderr)}")
 
     # --- Reboots ----------------------------------------------------------------------------------------

@@ -17,6 +17,7 @@ NAME = "luc"
 UNIT = "luc-upgrade.service"
 FOLDER = Path("/var/lib/luc/upgrade")
 FILE, LOG = "luc.deb", "apt.log"
+_APT_CACHE = "/var/cache/apt/archives"
 _PROGRAM = "./opt/luc/bin/luc"
 _BUILD = "make deb builds the package, as dist/luc_VERSION_amd64.deb"
 
@@ -81,17 +82,22 @@ def refuse_skipped_release(package: Package, node: str, version: str) -> None:
         raise Refused(why, hint=upgrade_paths(package.previous))
 
 
-def install_command(folder: Path) -> list[str]:
-    """The command that installs the package in `folder`, as a unit that outlives the agent and any login."""
+def install_command(package: Package) -> list[str]:
+    """The command that installs and then deletes the package, in a unit that outlives agent and login."""
     apt = (
         "apt-get install --yes --reinstall --no-remove --no-install-recommends "
         "-o DPkg::Lock::Timeout=600 -o Dpkg::Options::=--force-confold"
     )
-    # apt refuses to run after an interrupted dpkg.
-    repair = "dpkg --configure --pending --force-confold"
-    script = f"cd {shlex.quote(str(folder))} || exit; exec >{LOG} 2>&1; {repair}; {apt} ./{FILE} && rm {FILE}"
+    file = shlex.quote(str(package.path))
+    cached = shlex.quote(f"{_APT_CACHE}/{NAME}_{package.version}_{package.architecture}.deb")
+    steps = (
+        f"exec >{shlex.quote(str(package.path.with_name(LOG)))} 2>&1",
+        "dpkg --configure --pending --force-confold",  # apt refuses to run after an interrupted dpkg
+        f"ln -sf {file} {cached}",  # else apt downloads this version again, if a source offers it
+        f"{apt} {file} && rm -f {file} {cached}",
+    )
     quietly = ("--setenv=DEBIAN_FRONTEND=noninteractive", "--setenv=NEEDRESTART_SUSPEND=1")
-    return ["systemd-run", "--quiet", f"--unit={UNIT}", "--nice=10", *quietly, "sh", "-c", script]
+    return ["systemd-run", "--quiet", f"--unit={UNIT}", "--nice=10", *quietly, "sh", "-c", "; ".join(steps)]
 
 
 def last_lines(text: str) -> str:

@@ -247,12 +247,19 @@ def leave(
 
 @command(
     cluster,
+    "luc cluster upgrade",
     "luc cluster upgrade ./luc_*.deb",
-    "luc cluster upgrade luc.deb --reboot",
+    "luc cluster upgrade --to 0.5.0 --reboot",
     "luc cluster upgrade luc.deb --ignore clock",
 )
 def upgrade(
-    file: Annotated[list[Path], "The .deb package of LUC OS. Of several, the newest is used."],
+    file: Annotated[
+        list[Path] | None,
+        typer.Argument(help="A .deb package; of several, the newest. Default: from this host's apt sources."),
+    ] = None,
+    to: Annotated[
+        str, typer.Option(metavar="VERSION", help="Take this release or version from apt, not the newest.")
+    ] = "",
     reboot: Annotated[bool, "Afterwards drain and reboot each host."] = False,
     downtime: Annotated[
         bool, "With --reboot: also reboot hosts that their site needs. VMs pause meanwhile."
@@ -285,12 +292,18 @@ def upgrade(
     def tell(line: str) -> None:
         say(one_line(line))
 
+    if file and to:
+        raise InputError("--to chooses a version from apt's sources", hint="omit either --to or the file")
     if Client.default_site:  # this site leads, and sends the package
         only, Client.default_site = [*(only or ()), Client.default_site], ""
     only = [*(only or ()), *(site.name for site in SELECTED.get())]
     checks = tuple(check.strip().lower() for each in ignore or () for check in each.split(","))
     try:
-        print(admin.upgrade(file, socket, tell, reboot, checks, timeout_s, only, restart_vms, downtime))
+        print(
+            admin.upgrade(
+                file or (), socket, tell, reboot, checks, timeout_s, only, restart_vms, downtime, to
+            )
+        )
     except KeyboardInterrupt:
         say(
             "interrupted; a host that has started its upgrade continues, or stays drained. The same "
