@@ -15,11 +15,18 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))  # as a program, it has no conftest
 
-from support.stock_debian import CACHE, CODENAMES, INSTALL, NSPAWN, ROOT, bare, mounted, run
+from support.stock_debian import (
+    CACHE,
+    CODENAMES,
+    INSTALL,
+    NSPAWN,
+    ROOT,
+    bare,
+    mounted,
+    run,
+    share_pip_settings,
+)
 
-# pip must reach its packages there as it does here.
-_SETTINGS = ("/etc/pip.conf", "/usr/local/share/ca-certificates")
-_VARIABLES = ("PIP_INDEX_URL", "http_proxy", "https_proxy", "no_proxy")
 _SCRIPT = f"""
 for groups in /sys/fs/cgroup/ /sys/fs/cgroup/*/; do mount -o remount,bind,rw $groups 2>/dev/null || true; done
 update-ca-certificates >/dev/null; apt-get update -qq; {INSTALL} make >/dev/null
@@ -37,10 +44,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory(dir=CACHE) as folder, mounted(layers, Path(folder, "readme")) as root:
         run("git", "clone", "-q", "--no-hardlinks", ROOT, root / "srv/luc")
         (root / "etc/hosts").write_text("127.0.0.1 localhost\n::1 localhost\n")  # as Debian's installer does
-        for path in filter(os.path.exists, _SETTINGS):
-            run("cp", "-a", "--parents", path, root)
         options = [f"--bind={device}" for device in ("/dev/fuse", "/dev/net/tun")]
-        options += [f"--setenv={name}={os.environ[name]}" for name in _VARIABLES if name in os.environ]
+        options += share_pip_settings(root)
         options += ["--capability=all", "--as-pid2", f"--machine=readme{os.getpid()}", "-D", str(root)]
         script = (
             _SCRIPT + "".join(f"echo '# {line}'; time {line}\n" for line in asked.commands) * asked.rounds

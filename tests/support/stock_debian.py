@@ -38,10 +38,18 @@ def newest_package() -> Path:
     return packages[-1]
 
 
-def inside(root: Path, script: str) -> None:
+def share_pip_settings(root: Path) -> list[str]:
+    """Let pip reach its packages there as it does here. Returns options for systemd-nspawn."""
+    for path in filter(os.path.exists, ("/etc/pip.conf", "/usr/local/share/ca-certificates")):
+        run("cp", "-a", "--parents", path, root)
+    names = ("PIP_INDEX_URL", "http_proxy", "https_proxy", "no_proxy")
+    return [f"--setenv={name}={os.environ[name]}" for name in names if name in os.environ]
+
+
+def inside(root: Path, script: str, *options: str) -> None:
     """Run a script with the disk `root` as its file system and this machine's network."""
-    setting = "--setenv=DEBIAN_FRONTEND=noninteractive"
-    run(*NSPAWN, "-D", root, "--capability=all", setting, "bash", "-euc", script, stdin=subprocess.DEVNULL)
+    options += ("--capability=all", "--setenv=DEBIAN_FRONTEND=noninteractive")
+    run(*NSPAWN, "-D", root, *options, "bash", "-euc", script, stdin=subprocess.DEVNULL)
 
 
 def overlay(below: list[Path], writes: Path, root: Path) -> None:
@@ -111,8 +119,8 @@ def _install(names: list[str], release: int, root: Path) -> None:
     inside(root, f"apt-get update -qq; {install} {' '.join(names)}")
 
 
-def with_package(package: Path, release: int = 13, more: tuple[str, ...] = ()) -> list[Path]:
-    """The layers of a disk on which an administrator has installed the package, and `more` packages."""
+def with_dependencies(package: Path, release: int = 13, more: tuple[str, ...] = ()) -> list[Path]:
+    """The layers of a disk with what the package needs, except etcd, and `more` packages."""
     needs = run("dpkg-deb", "-f", package, "Depends", "Recommends")
     # The package itself must bring etcd, whose service it then switches off.
     names = sorted(set(re.findall(r"[:,]\s*([a-z0-9.+-]+)", needs)) - {"python3", "etcd-server"})
@@ -120,12 +128,18 @@ def with_package(package: Path, release: int = 13, more: tuple[str, ...] = ()) -
     for wanted in filter(None, (names, [*more])):
         key = hashlib.sha256(" ".join([key, *wanted]).encode()).hexdigest()[:12]
         layers = layer(f"needs-{release}-{key}", layers, partial(_install, wanted, release))
+    return layers
+
+
+def with_package(package: Path, release: int = 13, more: tuple[str, ...] = ()) -> list[Path]:
+    """The layers of a disk on which an administrator has installed the package, and `more` packages."""
+    layers = with_dependencies(package, release, more)
 
     def installed(root: Path) -> None:
         shutil.copy(package, root / "root")
         inside(root, f"cd ~; apt-get update -qq; {INSTALL} ./{package.name}")
 
-    kind = f"luc-{release}-{key}"
+    kind = layers[0].name.replace("needs", "luc")
     name = f"{kind}-{hashlib.sha256(package.read_bytes()).hexdigest()[:12]}"
     layers = layer(name, layers, installed)
     layers[0].touch()
