@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from pathlib import Path
 from ssl import PEM_HEADER, PEM_cert_to_DER_cert
 from struct import Struct, pack, unpack_from
@@ -54,15 +55,24 @@ def first_variables(firmware: str) -> bytes:
 
 def with_2023_cas(store: bytes) -> bytes:
     """Append those of Microsoft's CAs of 2023 that `db` and `KEK` lack. A store without keys gets none."""
+    return with_variables(store, _enrolled(store)) if lacks_2023_cas(store) else store
+
+
+def lacks_2023_cas(store: bytes) -> bool:
+    return _enrolled(store) != variables_of(store)
+
+
+def _enrolled(store: bytes) -> Variables:
     variables = variables_of(store)
     for (vendor, name), cas in _CAS_2023.items():
         if found := variables.get(key := (vendor, _wide(name))):
             attributes, value = found
             missing = (it for it in map(_certificate, cas) if it not in value)
             variables[key] = attributes, value + b"".join(map(_signature_list, missing))
-    return store if variables == variables_of(store) else with_variables(store, variables)
+    return variables
 
 
+@cache
 def _certificate(name: str) -> bytes:
     """virt-firmware's editor is of no use: it keeps only one of two vendors' variables of the same name."""
     from importlib.metadata import distribution

@@ -37,6 +37,7 @@ class Hosts:
         self.said: list[str] = []
         self.devices: dict[str, int] = {}
         self.sick: set[str] = set()
+        self.severity = Status.ERROR
         self.stuck: dict[str, str] = {}
         self.at_risk_until_s = self.moves_until_s = 0.0
         self.harms = self.store_risk = ""
@@ -68,7 +69,7 @@ class Hosts:
 
     def _findings(self, nodes: set[str]) -> list[Finding]:
         sick = (node for node in sorted(self.sick & nodes) if self.all[node].version == NEW)
-        return [Finding(node, "disks", Status.ERROR, "does not answer", "restart it") for node in sick]
+        return [Finding(node, "disks", self.severity, "does not answer", "restart it") for node in sick]
 
     def call(self, request: requests.Request[Any], **_: Any) -> Any:
         if not self._is_up("h2"):
@@ -131,6 +132,14 @@ def test_each_host_is_taken_once_and_the_leading_one_last_also_after_ctrl_c(
     hosts.now_s += AWAY_S
     assert hosts.upgrade(reboot=True) == f"all hosts run luc {NEW}, and have rebooted with it"
     assert hosts.done == INSTALLS + REBOOTS
+
+
+def test_the_new_releases_warnings_are_printed_once_and_stop_nothing(hosts: Hosts) -> None:
+    hosts.sick, hosts.severity = {"h1", "h2"}, Status.WARNING
+    hosts.upgrade(reboot=True)
+    assert hosts.done == INSTALLS + REBOOTS
+    at = hosts.said.index("warning: h1, h2: disks: does not answer")
+    assert hosts.said[at + 1 : at + 3] == ["  to repair there: restart it", "h1: draining"]
 
 
 def test_it_stops_at_a_host_that_is_not_healthy_and_does_not_pass_it_later(hosts: Hosts) -> None:

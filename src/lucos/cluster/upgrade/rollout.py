@@ -66,6 +66,7 @@ class Rollout(Maintenance):
         for host in hosts:
             if not self._has_package(host):
                 self._step(host.node, names, self._install, INSTALL_S)
+        self._report_warnings()
         # Decided once: a voter that fails later must stop the upgrade, and cause no downtime.
         needed = {host.node for host in hosts if host.needed and self.downtime}
         for node in names if self.reboot else ():
@@ -120,6 +121,22 @@ class Rollout(Maintenance):
         work(node)
         self._wait(partial(self._unhealthy, node, running), limit_s, f"the upgrade stops at {node}")
         self.say(f"{node}: healthy with luc {self.package.version}, after {self.now_s() - began_s:.0f} s")
+
+    def _report_warnings(self) -> None:
+        """Only the new release knows its upgrade steps, so its doctor is asked after the installations."""
+        try:
+            findings = self._call(requests.Doctor(everyone=True))
+        except LucError as error:
+            self.say(f"warning: {error.message}; luc doctor --all names the upgrade steps that remain")
+            return
+        hosts: dict[tuple[str, str, str], list[str]] = {}
+        for found in findings:
+            if found.status is not Status.OK:
+                hosts.setdefault((found.check, found.text, found.fix), []).append(found.node)
+        for (check, text, fix), nodes in hosts.items():
+            self.say(f"warning: {listed(nodes, 10)}: {check}: {text}")
+            if fix:
+                self.say(f"  to repair there: {fix}")
 
     # --- What is done to a host ---------------------------------------------------------------------------
 

@@ -15,14 +15,15 @@ from lucos.api.answers import Finding, Status
 from lucos.api.findings import Check, error, ok, warning
 from lucos.common.child_processes import run_program
 from lucos.common.errors import EnvironmentMissing
+from lucos.disks.guest.nvram import places
 from lucos.hypervisors.common.kvm_checks import check_kvm
 from lucos.hypervisors.common.kvm_probe import QEMU
 from lucos.hypervisors.libvirt.adapter import LibvirtHypervisor
 from lucos.hypervisors.libvirt.apparmor import has_guest_rules
 from lucos.hypervisors.libvirt.connection import LIBVIRT_MIN, dotted, libvirt
-from lucos.hypervisors.libvirt.xml.domain import METADATA_URI
+from lucos.hypervisors.libvirt.xml.domain import METADATA_URI, spec_of_metadata
 from lucos.hypervisors.settings import HypervisorSettings
-from lucos.images.uefi import FIRMWARE_FILES
+from lucos.images.uefi import FIRMWARE_FILES, lacks_2023_cas
 
 # Earlier versions corrupt the memory of guests that write during a live migration.
 QEMU_MIN = 8
@@ -66,6 +67,21 @@ def running(settings: HypervisorSettings) -> dict[str, str]:
                 domain.metadata(module.VIR_DOMAIN_METADATA_ELEMENT, METADATA_URI)
                 names.append(str(domain.name()))
     return {name: f"virsh destroy {name}" for name in names}
+
+
+def vms_without_2023_cas(settings: HypervisorSettings) -> list[str]:
+    """The VMs that run here with older secure boot keys. `check_libvirt` reports an unreachable libvirt."""
+    module = libvirt()
+    vms = []
+    with suppress(module.libvirtError), closing(module.open(settings.uri)) as connection:
+        for domain in connection.listAllDomains(module.VIR_CONNECT_LIST_DOMAINS_ACTIVE):
+            variables = settings.seen_from_here(str(places(domain.UUIDString())["secure-boot"]))
+            with suppress(FileNotFoundError, module.libvirtError):  # no secure boot, or not the cluster's
+                if lacks_2023_cas(variables.read_bytes()):
+                    spec = spec_of_metadata(domain.metadata(module.VIR_DOMAIN_METADATA_ELEMENT, METADATA_URI))
+                    if spec.hardware.firmware == "secure-boot":  # the file outlives a change of firmware
+                        vms.append(spec.id)
+    return sorted(vms)
 
 
 def check_libvirt(uri: str) -> list[Finding]:

@@ -25,6 +25,7 @@ from lucos.monitoring.doctor.checks import certificates, conditions, dry_runs, m
 from lucos.monitoring.doctor.checks.firewalls import check_forwarding
 from lucos.monitoring.doctor.checks.machine import check_lans
 from lucos.monitoring.doctor.checks.policy import check_policy
+from lucos.monitoring.doctor.checks.upgrade_steps import upgrade_checks
 from lucos.monitoring.doctor.findings import Check, error, run_checks, warning
 from lucos.monitoring.ganglia import check_ganglia
 
@@ -62,6 +63,7 @@ def examine_with(config: AgentConfig, more: Mapping[str, Check] = NOTHING) -> li
         "registry": partial(services.check_registry, config),
         "ports": partial(machine.check_ports, needed_ports(config)),
         **_machine_checks(config),
+        **upgrade_checks(config),
         **({"lans": partial(check_lans, config.network.lans)} if config.network.lans else {}),
         **({"ganglia": partial(check_ganglia, config.ganglia)} if config.ganglia.address else {}),
         **({"policy": partial(check_policy, config.scheduler)} if config.scheduler.own_policy else {}),
