@@ -17,4 +17,4 @@ main._stop_in_time(3)
 def test_a_thread_that_waits_for_ever_does_not_hold_up_the_end() -> None:
     ended = subprocess.run([sys.executable, "-c", _STOP], capture_output=True, text=True, timeout=600)
     assert ended.returncode == 3
-    assert "busy threads: MainThread, libvirt" in ended.stderr
+    assert "libvirt" in ended.stderr.partition("with these threads: ")[2]

@@ -17,6 +17,8 @@ import msgspec
 from lucos.actors.process import set_up_process
 from lucos.api.errors import clear_ending, write_ending
 from lucos.common.errors import LucError, OperationFailed
+from lucos.common.memory_usage import start_heap_trimming
+from lucos.common.thread_pool import ThreadPool
 from lucos.control.config import AgentConfig
 
 # The agent's supervisor kills it 15 s after asking it to stop.
@@ -60,6 +62,7 @@ async def _serve(config: AgentConfig) -> None:
         participant.await_outcome()
     agent = Daemon(config)
     loop = asyncio.get_running_loop()
+    loop.set_default_executor(ThreadPool(thread_name_prefix="asyncio"))
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, agent.stop_soon)
     try:
@@ -86,8 +89,8 @@ def _stop_in_time(code: int) -> threading.Timer:
     """Force the exit after `STOPPING_S`, in case threads still wait for libvirt or for disks."""
 
     def give_up() -> None:
-        busy = sorted(thread.name for thread in threading.enumerate() if not thread.daemon)
-        logging.getLogger("lucos.agent").warning("the agent exits with busy threads: %s", ", ".join(busy))
+        names = sorted({thread.name for thread in threading.enumerate()})
+        logging.getLogger("lucos.agent").warning("the agent exits with these threads: %s", ", ".join(names))
         os._exit(code)
 
     timer = threading.Timer(STOPPING_S, give_up)
@@ -106,6 +109,7 @@ def run(config: AgentConfig) -> None:
     """Run the agent until SIGTERM or SIGINT; raises classes of lucos.common.errors when it cannot."""
     set_up_process()
     _share_memory_arenas()
+    start_heap_trimming()
     _set_up_logs(config.agent.log)
     try:
         asyncio.run(_serve(config))

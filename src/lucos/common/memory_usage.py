@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import ctypes
 import sys
+import time
 from contextlib import suppress
 from pathlib import Path
+from threading import Thread
 
+TRIM_S = 60.0
 _MADV_COLLAPSE = 25
 _HUGE = 2**21
 
@@ -26,6 +29,19 @@ def use_huge_pages() -> None:
                 begin, end = (int(edge, 16) for edge in span.split(b"-"))
                 for page in range(-(-begin // _HUGE), end // _HUGE):
                     madvise(ctypes.c_void_p(page * _HUGE), ctypes.c_size_t(_HUGE), _MADV_COLLAPSE)
+
+
+def start_heap_trimming() -> None:
+    """Return freed memory to the system every `TRIM_S`. By itself, glibc returns only the end of a heap."""
+
+    def trim() -> None:
+        with suppress(AttributeError):  # another C library
+            malloc_trim = ctypes.CDLL(None).malloc_trim
+            while True:
+                time.sleep(TRIM_S)
+                malloc_trim(ctypes.c_size_t(0))
+
+    Thread(target=trim, name="trim", daemon=True).start()
 
 
 def peak_rss_mb() -> float | None:

@@ -15,6 +15,7 @@ import msgspec
 
 from lucos.actors.disks import FetchReport
 from lucos.actors.process import set_up_process, termination_event
+from lucos.common.memory_usage import start_heap_trimming
 from lucos.disks.guest.cds import Cds
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.guest.image_tasks import ImageTasks
@@ -314,4 +315,5 @@ def main() -> None:
     set_up_process()
     with closing(ForkServer()) as forks:
         ended = termination_event()
+        start_heap_trimming()
         serve(read_settings(sys.argv[1]), ended, int(os.environ.pop(PREDECESSOR, 0)), forks)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
@@ -17,6 +16,7 @@ from lucos.actors.ports import REGISTRY, RegistryPut
 from lucos.api import requests
 from lucos.api.protocol import REQUEST_BYTES_MAX
 from lucos.common.errors import InputError, LucError, Refused, RegistryFailed
+from lucos.common.thread_pool import ThreadPool
 from lucos.control.calls import call, explained
 from lucos.control.context import Context, Permission
 from lucos.control.queries.trackers import documents_of, survey_of
@@ -41,7 +41,7 @@ from lucos.registry.client import TIMEOUT_S
 
 T = TypeVar("T")
 # Parsing can take seconds. That would stall gossip on the event loop, and disk calls in its thread pool.
-_PARSER = ThreadPoolExecutor(1, "ve-files")
+_PARSER = ThreadPool(1, "ve-files")
 _HOST_SETS = re.compile(r"\$(site\.|ALL_NODES)", re.IGNORECASE)
 
 

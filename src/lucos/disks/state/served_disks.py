@@ -7,7 +7,7 @@ import logging
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from lucos.common.atomic_files import sync_folder
 from lucos.common.errors import AlreadyExists, LucError, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.common.retries import Attempts, retry
+from lucos.common.thread_pool import ThreadPool
 from lucos.disks.guest.creation import DiskCreator
 from lucos.disks.guest.folders import DiskFolder, Label, disk_names
 from lucos.disks.guest.generations import Generations, display_name
@@ -115,7 +116,7 @@ class ServedDisks:
         self._referenced = WeakValueDictionary[str, GuestDisk]()
         """Gives all threads the same object for a name, even before the disk exists."""
         self._lookup = Lock()
-        self._background = ThreadPoolExecutor(COMMITS_MAX, "commit")
+        self._background = ThreadPool(COMMITS_MAX, "commit")
         self._sweep: Future[None] | None = None
         for name in filter(self.owned.__contains__, disk_names(folder)):
             self._recover_at_start(self._known.setdefault(name, self.folder(name)))

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 import secrets
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from lucos.actors.ports import AGENT_PORT, MINI_PORT
 from lucos.common.errors import Unreachable
+from lucos.common.thread_pool import ThreadPool
 from lucos.hypervisors.command.machines import Processes
 from lucos.hypervisors.command.process import Process
 from lucos.hypervisors.command.protocol import Activity
@@ -66,7 +66,7 @@ class _Line:
 class SocketGuests(Guests):
     def __init__(self, call: Caller[Processes]) -> None:
         self._call = call
-        self._threads = ThreadPoolExecutor(4, "guest-agent")
+        self._threads = ThreadPool(4, "guest-agent")
         self._lines: dict[str, _Line] = {}
 
     def close(self) -> None:

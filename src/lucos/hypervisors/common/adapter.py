@@ -12,7 +12,6 @@ import socket
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -57,6 +56,7 @@ from lucos.common.errors import (
     Unreachable,
 )
 from lucos.common.tasks import Tasks, cancel_and_wait
+from lucos.common.thread_pool import ThreadPool
 from lucos.hypervisors.adapters import Deliver
 from lucos.hypervisors.cloud_init import seed_files
 from lucos.hypervisors.common import kvm_probe
@@ -128,12 +128,12 @@ class Adapter(ABC, Generic[M]):
     def __init__(self, config: HypervisorSettings, deliver: Deliver) -> None:
         self._config = config
         self._deliver = deliver
-        self._actions = ThreadPoolExecutor(_ACTION_THREADS, "hypervisor-action")
+        self._actions = ThreadPool(_ACTION_THREADS, "hypervisor-action")
         # Saving or loading memory may take an hour, and must not keep other actions waiting.
-        self._savers = ThreadPoolExecutor(_TASKS_MAX, "hypervisor-memory")
-        self._quick = ThreadPoolExecutor(2, "hypervisor-quick")
+        self._savers = ThreadPool(_TASKS_MAX, "hypervisor-memory")
+        self._quick = ThreadPool(2, "hypervisor-quick")
         # One thread, so that events keep their order while their specs are looked up.
-        self._event_thread = ThreadPoolExecutor(1, "hypervisor-events")
+        self._event_thread = ThreadPool(1, "hypervisor-events")
         self._tasks = Tasks()
         self._subscribers: list[str] = []
         self._busy: dict[str, str] = {}
@@ -435,10 +435,10 @@ class Adapter(ABC, Generic[M]):
                 self._migrations.begin(vm)
             self._tasks.spawn(run())
 
-    async def _in(self, pool: ThreadPoolExecutor, call: Callable[[], T]) -> T:
+    async def _in(self, pool: ThreadPool, call: Callable[[], T]) -> T:
         return await self._loop.run_in_executor(pool, call)
 
-    async def _call(self, vm: str, call: Callable[[M], T], pool: ThreadPoolExecutor | None = None) -> T:
+    async def _call(self, vm: str, call: Callable[[M], T], pool: ThreadPool | None = None) -> T:
         """Run `call` on the machines in a worker thread."""
         if (machines := self._machines) is None:
             raise Unreachable(f"{vm}: the hypervisor of {self._config.node} is not connected")

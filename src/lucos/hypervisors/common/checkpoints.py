@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from math import inf
 from pathlib import Path
@@ -21,6 +20,7 @@ from lucos.actors.disks import Forget
 from lucos.actors.ports import Checkpoint, Hold
 from lucos.common.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.common.tasks import Tasks, cancel_and_wait, in_thread
+from lucos.common.thread_pool import ThreadPool
 from lucos.hypervisors.common.guest.agent import Guests
 from lucos.hypervisors.common.guest.fsfreeze import Freezes
 from lucos.hypervisors.common.machines import Call, Machines
@@ -118,17 +118,15 @@ class PendingDeletions:
 class Checkpoints:
     """Takes checkpoints. `quick` is the thread pool for calls that must not wait behind others."""
 
-    def __init__(
-        self, folder: Path, call: Call, disks: Disks, quick: ThreadPoolExecutor, agents: Guests
-    ) -> None:
+    def __init__(self, folder: Path, call: Call, disks: Disks, quick: ThreadPool, agents: Guests) -> None:
         self.freezes = Freezes(agents, self.holder)
         self._folder = folder
         self._call = call
         self._disks = disks
         self._quick = quick
-        self._steps = ThreadPoolExecutor(_STEPS, "checkpoint")
+        self._steps = ThreadPool(_STEPS, "checkpoint")
         # These threads only wait. The disk service uploads even while a call is still queued here.
-        self._uploads = ThreadPoolExecutor(4, "checkpoint-upload")
+        self._uploads = ThreadPool(4, "checkpoint-upload")
         self._held: dict[str, _Held] = {}
         self._deletions = PendingDeletions()
         self._concealed: set[str] = set()

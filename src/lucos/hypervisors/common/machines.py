@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, Protocol, TypeVar
@@ -14,6 +13,7 @@ from msgspec.structs import replace
 
 from lucos.actors.ports import Perform, VmSample
 from lucos.common.errors import AlreadyExists, InputError, OperationFailed, Refused, UnknownObject
+from lucos.common.thread_pool import ThreadPool
 from lucos.disks.migration.tunnel import Way
 from lucos.hypervisors.cloud_init import seed_files
 from lucos.hypervisors.common.counters import kernel_mib
@@ -413,9 +413,7 @@ class Machines(ABC):
 class Caller(Protocol[M_co]):
     """Runs a blocking call on `Machines` in a thread of `pool`, by default the action pool."""
 
-    async def __call__(
-        self, vm: str, call: Callable[[M_co], T], pool: ThreadPoolExecutor | None = None
-    ) -> T: ...
+    async def __call__(self, vm: str, call: Callable[[M_co], T], pool: ThreadPool | None = None) -> T: ...
 
 
 Call = Caller[Machines]

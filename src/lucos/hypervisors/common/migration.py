@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TypeVar
@@ -14,6 +13,7 @@ from msgspec.structs import replace
 from lucos.actors.ports import DomainChanged, Perform
 from lucos.common.backoff import Backoff
 from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
+from lucos.common.thread_pool import ThreadPool
 from lucos.disks.migration.tunnel import OUTAGE_S, Way
 from lucos.hypervisors.common.machines import Call
 from lucos.hypervisors.disk_client import Disks, names_of
@@ -46,7 +46,7 @@ class Migrations:
         config: HypervisorSettings,
         call: Call,
         publish: Callable[[DomainChanged], None],
-        quick: ThreadPoolExecutor,
+        quick: ThreadPool,
         disks: Disks,
     ) -> None:
         self._config = config
@@ -55,7 +55,7 @@ class Migrations:
         self._publish = publish
         self._quick = quick
         # Each migration blocks up to three threads, one for hours, so not those of other actions.
-        self._movers = ThreadPoolExecutor(3 * _MOVES_MAX, "migration")
+        self._movers = ThreadPool(3 * _MOVES_MAX, "migration")
         self._downtimes: dict[str, asyncio.Future[float]] = {}
         self._attempts: dict[str, _Attempt] = {}
         self._cleanups: dict[str, asyncio.Task[None]] = {}

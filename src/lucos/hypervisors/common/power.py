@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TypeVar
 
 from lucos.actors.ports import AGENT_PORT
 from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.common.thread_pool import ThreadPool
 from lucos.hypervisors.common.guest.agent import SYNC_S, Guests, NoAgent, NoAnswer, Rejected
 from lucos.hypervisors.common.machines import ENDS, Call, Machines
 from lucos.hypervisors.disk_client import Disks
@@ -64,7 +64,7 @@ class PowerControl:
         self._agents = agents
         self._disks = disks
         self._trouble = trouble
-        self._threads = ThreadPoolExecutor(_THREADS, "hypervisor-ending")
+        self._threads = ThreadPool(_THREADS, "hypervisor-ending")
         self._waiting: dict[str, _Wait] = {}
         self._resetting: set[str] = set()
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
 
 from lucos.common.errors import LucError, OperationFailed, UnknownObject
+from lucos.common.thread_pool import ThreadPool
 from lucos.hypervisors.common.machines import Call
 from lucos.hypervisors.common.migration import Migrations
 from lucos.hypervisors.common.power import PowerControl
@@ -46,7 +46,7 @@ class ProgressMonitor:
     ) -> None:
         self._call, self._disks = call, disks
         self._endings, self._migrations = endings, migrations
-        self._threads = ThreadPoolExecutor(_THREADS, "hypervisor-gauge")
+        self._threads = ThreadPool(_THREADS, "hypervisor-gauge")
 
     def close(self) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)

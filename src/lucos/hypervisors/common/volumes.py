@@ -10,7 +10,6 @@ import logging
 import time
 from collections import defaultdict
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
@@ -44,6 +43,7 @@ from lucos.actors.disks import (
 from lucos.actors.ports import Performed
 from lucos.common.errors import LucError, OperationFailed, Refused
 from lucos.common.tasks import Tasks, cancel_and_wait, in_thread
+from lucos.common.thread_pool import ThreadPool
 from lucos.disks.guest.locks import UPLOADS_MAX, size_class
 from lucos.disks.service.control import Request
 from lucos.hypervisors.common.machines import Call, Machine
@@ -87,7 +87,7 @@ class Storage:
         self._call = call
         self._disks = disks
         self._deliver = deliver
-        self._thread = ThreadPoolExecutor(1, "hypervisor-storage")
+        self._thread = ThreadPool(1, "hypervisor-storage")
         self._turns = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(_CALLS_MAX))
         self._upload_turns: dict[int, asyncio.Semaphore] = {}  # by size class
         self._tasks = Tasks()

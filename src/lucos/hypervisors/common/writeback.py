@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 from lucos.common.errors import LucError, UnknownObject
+from lucos.common.thread_pool import ThreadPool
 from lucos.hypervisors.common.machines import Call, Machines
 from lucos.hypervisors.disk_client import Disks, lasting, names_of
 from lucos.model import VmSpec
@@ -34,7 +34,7 @@ class Writeback:
     def __init__(self, call: Call, disks: Disks) -> None:
         self._call = call
         self._disks = disks
-        self._threads = ThreadPoolExecutor(_AT_ONCE, "saving")
+        self._threads = ThreadPool(_AT_ONCE, "saving")
         self._due_s: dict[str, float] = {}
         self._shares: dict[str, int] | None = None
         self._placed: dict[str, VmSpec] = {}  # the specs whose pools were sent to the disk service

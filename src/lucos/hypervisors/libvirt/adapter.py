@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
@@ -23,6 +22,7 @@ from lucos.common.errors import (
     Unreachable,
 )
 from lucos.common.retries import Attempts
+from lucos.common.thread_pool import ThreadPool
 from lucos.disks.service.qemu_user import QemuUser, admit
 from lucos.hypervisors.adapters import Deliver
 from lucos.hypervisors.common import kvm_probe
@@ -198,7 +198,7 @@ class LibvirtHypervisor(Adapter[Domains]):
             await self._take_arrived_disks()
             await self.crossings.prune()
 
-    async def _call(self, vm: str, call: Callable[[Domains], T], pool: ThreadPoolExecutor | None = None) -> T:
+    async def _call(self, vm: str, call: Callable[[Domains], T], pool: ThreadPool | None = None) -> T:
         """Run `call` on the domains in a worker thread, and translate libvirt's errors."""
         domains = self._machines
         if self._connection is None or domains is None:

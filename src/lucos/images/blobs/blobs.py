@@ -6,7 +6,7 @@ import time
 import uuid
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import wait
 from contextlib import AbstractContextManager, closing
 from functools import partial
 from itertools import islice
@@ -15,6 +15,7 @@ from typing import TypeVar
 import msgspec
 
 from lucos.common.errors import InputError, Refused, UnknownObject
+from lucos.common.thread_pool import ThreadPool
 from lucos.images.blobs.chunks import (
     CHUNK_BYTES,
     CHUNK_BYTES_MAX,
@@ -86,7 +87,7 @@ class Blobs:
         small = self.records.apart
         shelf = SmallVersions(self.records, self.providers) if small else WholeVersions(self.records)
         self.versions = Versions(shelf, self.intents)
-        self.threads = ThreadPoolExecutor(self.providers.settings.threads, thread_name_prefix="chunks")
+        self.threads = ThreadPool(self.providers.settings.threads, thread_name_prefix="chunks")
 
     def create(
         self,

@@ -7,13 +7,14 @@ import random
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, wait
 from dataclasses import dataclass, field
 from pathlib import Path
 from threading import BoundedSemaphore, Event, Lock
 
 import msgspec
 
+from lucos.common.thread_pool import ThreadPool
 from lucos.images.blobs import Snapshot
 from lucos.images.blobs.chunks import digest
 from lucos.images.peer import Peer
@@ -149,8 +150,8 @@ class Peers:
         self._images: dict[bytes, Image] = {}
         self._lock = Lock()
         self._uploads = Uploads(settings.uploads)
-        self._asking = ThreadPoolExecutor(ASKING_THREADS, thread_name_prefix="peers")
-        self._fetching = ThreadPoolExecutor(ASKING_THREADS, thread_name_prefix="owned")
+        self._asking = ThreadPool(ASKING_THREADS, thread_name_prefix="peers")
+        self._fetching = ThreadPool(ASKING_THREADS, thread_name_prefix="owned")
 
     @property
     def others(self) -> int:

@@ -24,7 +24,6 @@ import shutil
 import threading
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import chain, count, groupby, islice
 from pathlib import Path
@@ -32,6 +31,7 @@ from typing import TypeVar
 
 from lucos.actors.boot import boot_id
 from lucos.actors.private import close_to_others
+from lucos.common.thread_pool import ThreadPool
 from lucos.images.drive import evictable_bytes, measure_drive, unreserved_bytes
 from lucos.images.stores.base import FREE_SPACE, GENERATION, Data, Entry, NoObject, StoreFailed, StoreFull
 from lucos.images.stores.packfile import BLOCK_BYTES, checksum, fill, read_range, whole_blocks
@@ -89,7 +89,7 @@ class FileStore:
         self._unsaved_marks = _UNSAVED_MARKS.setdefault(self.root, set())
         self._packs = Packs(self.root)
         self._numbers = count()
-        self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="files")
+        self._threads = ThreadPool(THREADS, thread_name_prefix="files")
         self._own: tuple[str, int] | None = None
         self._lock = threading.Lock()
         with self._failures():

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
@@ -19,6 +19,7 @@ from typing import Generic, ParamSpec, TypeVar
 from lucos.common.backoff import Backoff
 from lucos.common.errors import LucError
 from lucos.common.retries import Attempts
+from lucos.common.thread_pool import ThreadPool
 from lucos.images.stores.base import StoreAway
 
 OUTAGE_S = 240.0
@@ -91,7 +92,7 @@ def paced(extents: Iterable[tuple[int, int]], max_bytes: int) -> Iterator[tuple[
             piece_bytes = min(2 * piece_bytes if is_fast else PIECE_MIN_BYTES, max_bytes)
 
 
-class TransferThreads(ThreadPoolExecutor):
+class TransferThreads(ThreadPool):
     """Runs work as a part of the submitting thread's transfer."""
 
     def submit(self, fn: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> Future[_T]:

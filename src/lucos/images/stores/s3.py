@@ -8,7 +8,7 @@ import re
 import threading
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import wait
 from datetime import timedelta
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
@@ -18,6 +18,7 @@ import msgspec
 from lucos.common.backoff import Backoff
 from lucos.common.errors import EnvironmentMissing, InputError
 from lucos.common.retries import Attempts
+from lucos.common.thread_pool import ThreadPool
 from lucos.images.stores.base import Data, Entry, NoObject, StoreAway, StoreFailed
 
 if TYPE_CHECKING:
@@ -98,7 +99,7 @@ class S3Store:
         """Whether versions are published here. If so, no write precedes the test for conditional writes."""
         self._proving = threading.Lock()
         self._conditional: bool | None = None
-        self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="s3")
+        self._threads = ThreadPool(THREADS, thread_name_prefix="s3")
 
     def put(self, objects: Iterable[tuple[str, Data]]) -> None:
 

@@ -10,7 +10,6 @@ import logging
 import time
 import types
 from collections.abc import Awaitable, Callable, Generator, Hashable, Iterable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -24,6 +23,7 @@ from lucos.api.overview import HOSTS_SHOWN, MOVES_SHOWN, MoveRow
 from lucos.backups.control.health import troubles_of
 from lucos.common.clock import now_s
 from lucos.common.errors import LucError
+from lucos.common.thread_pool import ThreadPool
 from lucos.control.agent import AgentContext
 from lucos.control.calls import as_answered
 from lucos.control.event_log import EVENTS, QueryEvents
@@ -169,7 +169,7 @@ class Watcher:
         self.history = History()
         self._picture, self._records = Picture(), _Records()
         # Not the loop's thread pool, whose threads may all be blocked on the disks of a dead host.
-        self._threads = ThreadPoolExecutor(3, "overview")
+        self._threads = ThreadPool(3, "overview")
         self._deriving = asyncio.Lock()
         self._hurry, self._surveyed = asyncio.Event(), asyncio.Condition()
         self._polled_s = 0.0

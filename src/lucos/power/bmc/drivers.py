@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Literal, Protocol, cast
 import msgspec
 from msgspec.structs import replace
 
+from lucos.common.thread_pool import ThreadPool
 from lucos.power.bmc import wake_on_lan
 from lucos.power.bmc.records import IPMI, REDFISH, WOL, Bmc, LoginRejected, Probe
 
@@ -36,7 +36,7 @@ class Driver(Protocol):
 _MODULES = {REDFISH: "redfish", IPMI: "ipmi", WOL: "wake_on_lan"}
 
 # Silent BMCs must not occupy the agent's shared threads.
-_THREADS = ThreadPoolExecutor(32, "bmc")
+_THREADS = ThreadPool(32, "bmc")
 
 
 class UseBmc(msgspec.Struct, frozen=True, tag=True):

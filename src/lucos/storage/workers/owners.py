@@ -11,7 +11,7 @@ import logging
 import socket
 from collections import Counter
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from math import inf
 from pathlib import Path
@@ -20,6 +20,7 @@ from time import monotonic
 from typing import Any, TypeVar
 
 from lucos.common.errors import LucError
+from lucos.common.thread_pool import ThreadPool
 from lucos.disks.guest.cloud_init_seeds import SEED
 from lucos.disks.guest.folders import DiskFolder, disk_names
 from lucos.disks.guest.guest_disks import GuestDisks
@@ -70,7 +71,7 @@ class Owners:
         self._moving_s: dict[str, float] = {}  # since when
         self._lists, self._stop_s = 0, inf
         self._late: dict[Future[Any], tuple[str, Supervisor]] = {}
-        self._threads = ThreadPoolExecutor(THREADS_MAX, "workers")
+        self._threads = ThreadPool(THREADS_MAX, "workers")
         with self._changed:
             self._owners |= {disk: self._worker_of(vm) for disk, vm in in_use.items()}
 

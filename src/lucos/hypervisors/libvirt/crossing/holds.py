@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import msgspec
 
 from lucos.actors.crossing import Crossing, Machine
 from lucos.common.atomic_files import sync_folder, write_durably
+from lucos.common.thread_pool import ThreadPool
 
 _SUFFIX = ".crossing"
 
@@ -19,7 +19,7 @@ class Holds:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._writer = ThreadPoolExecutor(1, "crossing-holds")  # one thread keeps the order
+        self._writer = ThreadPool(1, "crossing-holds")  # one thread keeps the order
         files = folder.glob(f"*{_SUFFIX}")
         self.by_vm = {file.stem: msgspec.json.decode(file.read_bytes(), type=Crossing) for file in files}
         self.machines: dict[str, Machine] = {}

@@ -12,7 +12,6 @@ import secrets
 import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -24,6 +23,7 @@ from lucos.common.errors import LucError, OperationFailed, Unreachable
 from lucos.common.frames import FrameTooLong
 from lucos.common.streams import ByteStream, RawStream, copy_stream, feed
 from lucos.common.tasks import running
+from lucos.common.thread_pool import ThreadPool
 from lucos.disks.migration.frames import FRAMES, content, frame, malformed
 from lucos.disks.migration.memory import LinkMeter
 from lucos.disks.migration.tunnel import MEETING, meeting_name
@@ -74,7 +74,7 @@ class Transfer:
         self._disks_path = str(settings.disks_socket.with_name("leaving") / secrets.token_hex(8))
         self._memory_path = str(MEETING / meeting_name(spec.id, uuid, settings.seen_from_here(str(MEETING))))
         self._loop = asyncio.get_running_loop()
-        self._threads = ThreadPoolExecutor(6, "crossing")
+        self._threads = ThreadPool(6, "crossing")
         self._throttle = Throttle(settings.bandwidth_mibps * 2**20)
         self._downtime, self._meter = Downtime(spec), LinkMeter()
         self._in_sync = asyncio.Event()

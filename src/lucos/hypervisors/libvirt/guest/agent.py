@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from threading import local
 from typing import Any, TypeVar
@@ -13,6 +12,7 @@ from xml.etree import ElementTree
 
 from lucos.actors.ports import AGENT_PORT, MINI_PORT
 from lucos.common.errors import Refused
+from lucos.common.thread_pool import ThreadPool
 from lucos.hypervisors.common.guest.agent import ANSWER_S, SYNC_S, Guests, NoAgent, NoAnswer, Rejected
 from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.hypervisors.libvirt.domains import Call, Domains
@@ -34,7 +34,7 @@ class GuestAgents(Guests):
 
     def __init__(self, settings: HypervisorSettings, call: Call) -> None:
         self._settings, self._call = settings, call
-        self._threads = ThreadPoolExecutor(_THREADS, "guest-agent")
+        self._threads = ThreadPool(_THREADS, "guest-agent")
         self._thread = local()
 
     def close(self) -> None:

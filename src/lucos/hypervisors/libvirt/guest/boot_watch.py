@@ -10,7 +10,6 @@ import asyncio
 import re
 import time
 from collections.abc import Callable, Container, Iterable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, NamedTuple
 from xml.etree import ElementTree
@@ -21,6 +20,7 @@ import msgspec
 from lucos.actors import ports
 from lucos.actors.ports import DomainChanged, VmSample
 from lucos.common.errors import ErrorKind, LucError, Refused, UnknownObject
+from lucos.common.thread_pool import ThreadPool
 from lucos.hypervisors.common.machines import Reading
 from lucos.hypervisors.libvirt.connection import libvirt
 from lucos.hypervisors.libvirt.domains import Call, Domains
@@ -270,7 +270,7 @@ class Boots:
         busy: Container[str],
     ) -> None:
         self._settings, self._call, self._publish, self._busy = settings, call, publish, busy
-        self._thread = ThreadPoolExecutor(1, "hypervisor-boots")
+        self._thread = ThreadPool(1, "hypervisor-boots")
         self._watches: dict[str, tuple[Watch, asyncio.Task[None]]] = {}
         self._prompts: dict[str, asyncio.Task[None]] = {}
 
