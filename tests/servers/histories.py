@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 import time
 from collections import Counter
@@ -53,7 +54,7 @@ def main() -> None:
         "--all-operations", action="store_true", help="run the history of all operations, on three servers"
     )
     parser.add_argument("--source", type=Path, help="a checkout whose sources replace the package's")
-    parser.add_argument("--bed", default="history", help="the name of the machines' bed")
+    parser.add_argument("--bed", default=f"t{os.getpid()}", help="the name of the machines' bed")
     parser.add_argument(
         "--keep", action="store_true", help="leave the machines on, for a look or the next run"
     )

@@ -19,19 +19,13 @@ from lucos.api.requests.web import VALID_MAX_S
 from lucos.api.web import Role
 from lucos.backups.control import service
 from lucos.common.errors import LucError
-from lucos.environments.cargo.checkpoints import FOREIGN_LIFE
-from lucos.environments.durability import volumes_of
 from lucos.environments.name_lookup import ve_of
-from lucos.environments.records.checkpoints import CHECKPOINTS
 from lucos.environments.records.moves import MOVES
 from lucos.environments.records.spans import SPANS
-from lucos.environments.records.standbys import STANDBYS
-from lucos.environments.records.ves import VES
 from lucos.environments.rename.intent import RENAMES, Phase
 from lucos.hypervisors.simulated.host import FleetSettings
 from lucos.model import Event, Resources
 from lucos.model.vm.data_disk import OF_DISK
-from lucos.model.vm.durability import standby_of
 from lucos.simulator.cells import SimulatedCell
 from lucos.simulator.invariants.sites import SiteInvariants
 from lucos.simulator.platform import HostPlan, Platform, SitePlan
@@ -40,7 +34,7 @@ from support.history.draws import TARGET, Answer, Command, Operation
 from support.history.exclusions import NOT_IN_SITES, NOT_SIMULATED
 from support.history.hosts import Hosts
 from support.history.model import State
-from support.history.observation import Observer, values_in
+from support.history.observation import Observer, add_to_layout, as_one_cluster, values_in
 from support.history.operations import DRAWS
 from support.history.refusals import Refusal
 from support.history.runner import History
@@ -391,38 +385,15 @@ class FederatedBackend(Hosts):
 
     def observe(self) -> tuple[State, list[Event]]:
         """All sites as one cluster, without what other sites have taken over."""
-        whole, lost = State(), self._runs.takeovers
+        states, lost = [], self._runs.takeovers
         primary = next((it.sites.primary for it in reversed(self.federation.agents.values())), "")
         layout = self.layout = Layout(self.sites, primary, [*self._outages], [*self._tokens], lost=[*lost])
         for site, cell in self._cells.items():
-            state = self._state_of(site)
-            for ve in values_in(cell, VES):
-                if (site, ve.name) in lost:
-                    _hide(state, ve.name, lost[site, ve.name])
-                elif ve.reliability.standby and ve.vms:
-                    layout.standby[ve.name] = standby_of(ve.reliability.standby).site
-                elif ve.is_part and not ve.span.temporary:
-                    layout.declared.add(ve.name)
-            for name in (
-                *state.tags,
-                *state.vms,
-                *(it + OF_DISK for it in state.disks),
-                *state.hosts,
-                *state.trash,
-                *state.checkpoints,
-            ):
-                layout.places.setdefault(name, []).append(site)
-            for copy in (it for it in values_in(cell, STANDBYS) if it.arrived and not it.ended_s):
-                layout.copied[copy.ve.name] = volumes_of(copy.arrived.ve.vms)
-            checkpoints = values_in(cell, CHECKPOINTS)
-            layout.moved |= {it.note for it in checkpoints if it.ve.life == FOREIGN_LIFE}
-            layout.of_parts |= {it.note for it in checkpoints if it.ve.is_part}
-            layout.undoable |= dict.fromkeys(state.undoable, site)
-            for name, value in vars(state).items():
-                known = getattr(whole, name)
-                setattr(whole, name, known + value if isinstance(value, list) else known | value)
-        whole.unknown = whole.tags.keys() - whole.ves  # a spanning VE outlives its last VM
-        whole.tags = {ve: whole.tags[ve] for ve in whole.ves}
+            states.append(state := self._state_of(site))
+            for ve in [it for it in state.tags if (site, it) in lost]:
+                _hide(state, ve, lost[site, ve])
+            add_to_layout(layout, site, state, cell.registry.records)
+        whole = as_one_cluster(states)
         self._check_homes(whole)
         events, self._events = self._events, []
         return whole, events

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from functools import partial
@@ -38,8 +38,8 @@ HANG_S = 1800.0
 _DEVICE = "/dev/$(busybox grep -lx {} /sys/block/vd*/serial | busybox cut -d/ -f4)"
 _READ_MARK = "dd if={} skip=200000 count=1 iflag=direct 2>/dev/null"
 _WRITE_MARK = "echo {1} | dd of={0} seek=200000 conv=sync,fsync 2>/dev/null"
-_FILL = f"dd if=/dev/urandom of={{}} bs=1M seek=128 count={SCALE.data_mib} conv=fsync 2>/dev/null"
-_DIGEST = f"dd if={{}} bs=1M skip=128 count={SCALE.data_mib} iflag=direct 2>/dev/null | busybox md5sum"
+_FILL = "dd if=/dev/urandom of={} bs=1M seek=128 count={} conv=fsync 2>/dev/null"
+_DIGEST = "dd if={} bs=1M skip=128 count={} iflag=direct 2>/dev/null | busybox md5sum"
 
 
 class ServersBackend:
@@ -50,7 +50,8 @@ class ServersBackend:
     def __init__(self, seed: int, servers: Servers, counts: Counter[str]) -> None:
         self.counts, self._servers, self._seed = counts, servers, seed
         self._random, self._hosts = Random(f"{seed}/servers"), [*servers.machines]
-        self._began_s = self._heard_s = time.time()
+        self._began_s = time.time()
+        self._heard_s: dict[str, float] = {}  # by host, the time of its last event
         self._state = State()
         self._marks: dict[str, str] = {}  # by volume, the last that was flushed
         self._saved: dict[str, dict[str, str]] = {}  # the marks of checkpoints and backups, by note or id
@@ -68,7 +69,7 @@ class ServersBackend:
     # --- Commands -------------------------------------------------------------------------------------
 
     def perform(self, commands: Sequence[Command], delay_s: float) -> list[Answer]:
-        clients = [self._servers.client(self._random.choice(self._hosts)) for _ in commands]
+        clients = [self._client(command) for command in commands]
         calls: list[Future[Answer]] = []
         with ThreadPoolExecutor() as threads:
             try:
@@ -84,6 +85,9 @@ class ServersBackend:
             if answer.ok:
                 self._follow(command, answer.result, alone=len(commands) == 1)
         return answers
+
+    def _client(self, _: Command) -> Client:
+        return self._servers.client(self._random.choice(self._hosts))
 
     def _call(self, client: Client, command: Command, running_id: str) -> Answer:
         request = command.request
@@ -161,7 +165,8 @@ class ServersBackend:
 
     def between_steps(self) -> bool:
         for vm, volume, device, known in self._marked_disks():
-            digest = known or self._in_guest(vm, f"{_FILL.format(device)}; {_DIGEST.format(device)}")
+            fill = "; ".join(line.format(device, self.scale.data_mib) for line in (_FILL, _DIGEST))
+            digest = known or self._in_guest(vm, fill)
             self.counts["marks flushed"] += 1
             self._marks[volume] = f"{self.counts['marks flushed']} {digest.split()[0]}"
             self._in_guest(vm, _WRITE_MARK.format(device, self._marks[volume]))
@@ -177,7 +182,7 @@ class ServersBackend:
                 self.ask(requests.Start(vm))
         self.observe()
         for vm, volume, device, digest in self._marked_disks():
-            if not self._in_guest(vm, _DIGEST.format(device)).startswith(digest):
+            if not self._in_guest(vm, _DIGEST.format(device, self.scale.data_mib)).startswith(digest):
                 self.fail("invariant 9", f"the data of {volume} has changed")
 
     def _lift_limits(self) -> None:
@@ -191,12 +196,7 @@ class ServersBackend:
         state = self.observe()[0]
         for request in (*map(requests.Delete, state.ves), *map(requests.DeleteDisk, state.disks)):
             self.ask(request)
-        self.ask(requests.Discard(""))
-        for image in self.ask(requests.Images()).images:
-            if image.name.startswith("template-"):
-                self.ask(requests.DeleteImage(image.name))
-        with suppress(UnknownObject):
-            self.ask(requests.RemoveSchedule(TAG))
+        delete_remains(self.ask)
 
     # --- The state ------------------------------------------------------------------------------------
 
@@ -219,21 +219,37 @@ class ServersBackend:
         for it in self.ask(requests.Disks(set_aside=True)):
             state.trash[it.id] = it.name + (OF_DISK if it.kind == "data" else "")
         state.undoable = {it.ve: {*it.vms, *state.trash.values()} for it in self.ask(requests.Deletions())}
+        return state, self._new_events(self._hosts[0])
+
+    def _new_events(self, host: str) -> list[Event]:
         events: list[Event] = []
-        self._servers.client(self._hosts[0]).call(
-            requests.Events(self._heard_s, 1000), on_event=events.append
-        )
-        events = [it for it in events if it.time_s > self._heard_s]
-        self._heard_s = max((it.time_s for it in events), default=self._heard_s)
-        return state, events
+        heard_s = self._heard_s.get(host, self._began_s)
+        self._servers.client(host).call(requests.Events(heard_s, 1000), on_event=events.append)
+        events = [it for it in events if it.time_s > heard_s]
+        self._heard_s[host] = max((it.time_s for it in events), default=heard_s)
+        return events
+
+
+def delete_remains(ask: Callable[[requests.Request[Any]], Any]) -> None:
+    """Empty a site's trash, and delete the images and the schedule of a history."""
+    ask(requests.Discard(""))
+    for image in ask(requests.Images()).images:
+        if image.name != "mini":
+            ask(requests.DeleteImage(image.name))
+    with suppress(UnknownObject):
+        ask(requests.RemoveSchedule(TAG))
+
+
+def prepare_site(servers: Servers, host: str) -> None:
+    if not servers.client(host).call(requests.Targets()):
+        servers.luc(host, f"lan add {LAN} --interface host0")
+        servers.machines[host].sh(f"mkdir -p /mnt/nas; luc backup target add {TARGET} /mnt/nas/luc")
+    servers.luc(host, "web enable")
 
 
 def run_on(servers: Servers, seeds: range, counts: Counter[str]) -> None:
     """Raises `InvariantViolated`."""
-    if not servers.client("h1").call(requests.Targets()):
-        servers.luc("h1", f"lan add {LAN} --interface host0")
-        servers.machines["h1"].sh(f"mkdir -p /mnt/nas; luc backup target add {TARGET} /mnt/nas/luc")
-    servers.luc("h1", "web enable")
+    prepare_site(servers, "h1")
     for seed in seeds:
         print(f"seed {seed}", flush=True)
         backend = ServersBackend(seed, servers, counts)

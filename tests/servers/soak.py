@@ -1,0 +1,185 @@
+"""Hours of operations and faults in three sites, one behind NAT: `make test SUITE=soak`.
+
+1. Two guests write throughout: a replicated one, and one with a standby copy in another site.
+2. Histories follow each other. Each ends by reading its data back, and deleting what it has made.
+3. After ten minutes the sites rest, and their use of resources becomes the baseline.
+4. From then on, faults also kill processes, but only on two hosts. Any other restart fails the run.
+5. At the end the sites rest again. No resource of any host may be more than 10 % above the baseline.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+import time
+import traceback
+from collections import Counter
+from contextlib import closing
+from itertools import count
+from pathlib import Path
+
+from machines import Bed
+from soak_sites import CRASHES, CRASHING, CUTS, RESIDENTS, SITES, Faults, SitesBackend, log_in
+from soak_usage import Sample, invocations, leaks, lowest, measure, table
+from transfers.loaded_servers import LoadedServers
+
+from lucos.api import requests
+from lucos.common.errors import LucError
+from lucos.simulator.invariants.cluster import InvariantViolated
+from servers import write_guest_disk
+from support.history.federated import STEPS, FederatedHistory
+from support.history.stock_servers import VMS, prepare_site
+from support.stock_debian import newest_package, with_package
+
+WARM_UP_S = 600.0
+REST_S = 270.0  # a deleted replica goes after up to four sweeps
+SAMPLES, SAMPLE_GAP_S = 6, 11.0
+WRITES = 'workload = "tick+blocks"\n[reliability]\n'
+
+
+def set_up(luc: LoadedServers) -> None:
+    luc.create(*SITES["hq"][1:], options="--site hq")
+    for site in ("depot", "shop"):
+        (host,) = SITES[site]
+        luc.add_site(host, site)
+        write_guest_disk(luc.home(host) / "mini.qcow2")
+        luc.luc(host, "image import mini.qcow2 --name mini")
+    (luc.bed.folder / "token").write_text(luc.token)
+    for host in luc.machines:
+        log_in(luc, host)
+    for hosts in SITES.values():
+        prepare_site(luc, hosts[0])
+    luc.luc("h1", "run", luc.describe("books", "h1 h2", more=WRITES + 'restart = "on-failure"'))
+    luc.run("till", on="h5", more=WRITES + 'standby = "every 1 min to depot"')
+
+
+def tour(luc: LoadedServers) -> None:
+    """Hosts load code at its first use, and ten minutes of random commands may miss a host."""
+    luc.run("tour", on="h4")
+    for place in ("hq/h1", "h2", "h3", "shop", "depot"):
+        print(f"a VM visits {place}", flush=True)
+        luc.luc("h1", "migrate", "tour.db" if place in luc.machines else "tour", place)
+        luc.luc("h1", "backup create tour")
+
+
+class Soak:
+    """A history that fails is one of the `findings`, and the run continues."""
+
+    def __init__(self, luc: LoadedServers, seed: int) -> None:
+        self.findings: list[str] = []
+        self.counts = Counter[str]()
+        self._luc, self._seeds, self._began_s = luc, count(1000 * seed), time.monotonic()
+        self._series: dict[str, Sample] = {}
+
+    def run(self, duration_s: float) -> None:
+        started, warm_up_s = self._invocations(), min(WARM_UP_S, duration_s / 2)
+        self._backend({}, 0.0).clear()
+        self._run_histories(warm_up_s, CUTS)
+        baseline = self._series["baseline"] = self._rest()
+        print(table(baseline, self._series), flush=True)
+        try:
+            self._run_histories(duration_s - warm_up_s, CUTS | CRASHES)
+            self._series["end"] = self._rest()
+        finally:
+            print(table(baseline, self._series), flush=True)
+        self.findings += leaks(baseline, self._series["end"])
+        self.findings += (
+            f"{it} has restarted" for it, now in self._invocations().items() if now != started[it]
+        )
+        self._read_back()
+
+    def _backend(self, faults: Faults, until_s: float, seed: int = 0) -> SitesBackend:
+        return SitesBackend(seed, self._luc, self.counts, faults, until_s)
+
+    def _run_histories(self, duration_s: float, faults: Faults) -> None:
+        until_s = time.monotonic() + duration_s
+        while time.monotonic() < until_s:
+            print(f"{time.strftime('%X')} seed {(seed := next(self._seeds))}", flush=True)
+            backend = self._backend(faults, until_s, seed)
+            try:
+                FederatedHistory(seed, backend).run([{requests.Run}, *STEPS])
+                backend.end()
+                self.counts["histories"] += 1
+            except (InvariantViolated, LucError, RuntimeError) as error:
+                traceback.print_exc()
+                self.findings.append(f"history {seed}: {error}")
+            backend.settle()
+            backend.check_residents()
+            backend.clear()
+            self._series[f"{(time.monotonic() - self._began_s) / 60:.0f} min"] = self._sample()
+
+    def _sample(self) -> Sample:
+        return {key: parts for it in self._luc.machines.values() for key, parts in measure(it).items()}
+
+    def _rest(self) -> Sample:
+        """The residents pause, or the samples would depend on the phase of their copies."""
+        for vm, host in RESIDENTS.items():
+            self._luc.luc(host, "pause", vm)
+        for _ in range(2):
+            for hosts in SITES.values():
+                self._luc.luc(hosts[0], "image gc")
+            time.sleep(REST_S / 2)
+        samples = []
+        for _ in range(SAMPLES):
+            samples.append(self._sample())
+            time.sleep(SAMPLE_GAP_S)
+        for vm, host in RESIDENTS.items():
+            self._luc.luc(host, "resume", vm)
+        return lowest(samples)
+
+    def _invocations(self) -> dict[str, str]:
+        spared = (it for it in self._luc.machines.values() if it.name not in CRASHING)
+        return {f"{name} on {it.name}": now for it in spared for name, now in invocations(it).items()}
+
+    def _read_back(self) -> None:
+        """A guest reads all its blocks when it boots."""
+        for vm, host in RESIDENTS.items():
+            self._luc.sh(host, f"luc stop {vm}; luc start {vm}")
+        backend = self._backend({}, 0.0)
+        backend.settle()
+        backend.check_residents()
+        for vm in RESIDENTS:
+            sessions = self._luc.observer.ledger.sessions[vm]
+            self.counts[f"blocks that {vm} has read back"] = max(sessions[-1].found.values())
+            self.counts[f"boots of {vm}"] = len(sessions)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--minutes", type=float, default=120.0, help="of histories, without the two rests")
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--source", type=Path, help="a checkout whose sources replace the package's")
+    parser.add_argument("--bed", default=f"t{os.getpid()}", help="the name of the machines' bed")
+    parser.add_argument("--keep", action="store_true", help="leave the machines on, for a look")
+    asked = parser.parse_args()
+    bed = Bed(asked.bed, asked.source)
+    if bed.folder.exists():
+        sys.exit(f"the bed exists already: python tests/servers/machines.py --bed {bed.name} down")
+    try:
+        bed.hide("shop", *SITES["shop"])
+        findings = run_on(LoadedServers(bed, bed.up(5, with_package(newest_package()))), asked)
+    finally:
+        if not asked.keep:
+            bed.down()
+    sys.exit(1 if findings else 0)
+
+
+def run_on(luc: LoadedServers, asked: argparse.Namespace) -> list[str]:
+    luc.watch([*RESIDENTS, *VMS])
+    with closing(luc.observer):
+        set_up(luc)
+        tour(luc)
+        soak = Soak(luc, asked.seed)
+        try:
+            soak.run(60 * asked.minutes)
+        finally:
+            for what, number in sorted(soak.counts.items()):
+                print(f"{number:6}  {what}")
+            for finding in soak.findings:
+                print(f"FAILED {finding}")
+    return soak.findings
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,162 @@
+"""Measures the resources that a stock server uses, and compares two samples."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import ssl
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+
+import msgspec
+from machines import Machine
+
+from hostnet.namespaces import within
+from lucos.actors.ports import Record
+from lucos.actors.real.etcd.client import EtcdClient, EtcdFailed
+from lucos.actors.real.etcd.listings import KeyValue
+from lucos.actors.real.etcd.registry import RECEIPT, RECORD, unpacked
+from lucos.cluster.etcd.defragmentation import SPARE_BYTES_MAX
+from lucos.cluster.etcd.member import client_url
+from lucos.common.errors import Unreachable
+from lucos.control import event_log, journal
+from lucos.environments.backups.former_names import FORMER_NAMES, FORMER_NAMES_MAX
+from lucos.environments.backups.inheritance import HERITAGES, HERITAGES_MAX
+
+GROWTH_MAX = 0.10
+SERVICES = ("luc-agent", "luc-disks", "luc-registry", "libvirtd")
+FOLDERS = ("var/lib/luc", "var/lib/libvirt", "etc/luc", "etc/libvirt", "run/luc", "tmp", "var/tmp")
+LOGS = {
+    "operation records": RECORD + journal.OPERATION_RECORDS.prefix,
+    "rename records": RECORD + FORMER_NAMES.prefix,
+    "backup ancestry records": RECORD + HERITAGES.prefix,
+    "etcd's log KiB": r"/etcd/.*/wal/",
+    "etcd's database KiB": r"/etcd/.*/snap/",
+    "event and audit logs KiB": r"/(events|audit)[^/]*$",
+    "console logs KiB": r"/console/",
+}
+BOUNDS = {
+    "operation records": journal.KEPT_MAX + 8 * journal.PRUNE_EVERY,
+    "rename records": FORMER_NAMES_MAX,
+    "backup ancestry records": HERITAGES_MAX,
+    "etcd's log KiB": 7 * 64_000,  # five segments, one that awaits its purge, and the next
+    "etcd's database KiB": SPARE_BYTES_MAX >> 10,  # it has up to two hours of revisions
+    "luc-registry memory KiB": 192 << 10,  # their index, and the last 10,000 writes
+    "luc-registry threads": 16 + 2 * (os.cpu_count() or 1),  # Go ends none
+    "event and audit logs KiB": 2 * event_log.FILE_BYTES_MAX >> 10,
+    "console logs KiB": 8 << 10,
+}
+"""Logs and etcd fill up by design, for longer than ten minutes. They are held to these limits instead."""
+
+Usage = defaultdict[str, Counter[str]]
+"""By resource, the amounts of its parts."""
+Sample = dict[tuple[str, str], Counter[str]]
+"""The same by host and resource."""
+
+
+class _Range(msgspec.Struct):
+    kvs: tuple[KeyValue, ...] = ()
+
+
+def _read_etcd(machine: Machine, prefix: str) -> dict[str, KeyValue]:
+    folder = machine.root / "etc/luc"
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.load_verify_locations(folder / "ca.pem")
+    tls.load_cert_chain(folder / "host.pem", folder / "host.key")
+    keys = {"key": prefix.encode(), "range_end": prefix.encode() + b"\xff"}
+    with within(machine.init), closing(EtcdClient([client_url(machine.address)], tls)) as etcd:
+        try:
+            found = etcd.ask("/v3/kv/range", keys, _Range, time.monotonic() + 60.0, again=True)
+        except EtcdFailed as error:
+            raise Unreachable(f"etcd on {machine.name}: {error}") from None
+    return {it.key.decode(): it for it in found.kvs}
+
+
+def read_records(machine: Machine) -> dict[str, Record]:
+    found = {key.removeprefix(RECORD): it for key, it in _read_etcd(machine, RECORD).items()}
+    return {key: Record(key, unpacked(it.value), it.version) for key, it in found.items()}
+
+
+def invocations(machine: Machine) -> dict[str, str]:
+    """By service, an id that changes with each start."""
+    ids = machine.sh(f"systemctl show --value -p InvocationID {' '.join(SERVICES)}")
+    return dict(zip(SERVICES, ids.split(), strict=True))
+
+
+def measure(machine: Machine) -> Sample:
+    usage: Usage = defaultdict(Counter)
+    root = Path(f"/proc/{machine.init}/root")
+    for pid, service in re.findall(r"(\d+) (\S+)\.service", machine.sh("ps -eo pid,unit:80")):
+        if service in SERVICES:
+            with suppress(FileNotFoundError, ProcessLookupError):
+                _add_process(usage, service, root / "proc" / pid)
+    _add_registry(usage, machine)
+    _add_network(usage, machine)
+    _add_files(usage, root)
+    return {(machine.name, resource): parts for resource, parts in sorted(usage.items())}
+
+
+def _add_process(usage: Usage, service: str, process: Path) -> None:
+    """Memory is anonymous memory, as the kernel drops the pages of files when it likes."""
+    for size in re.findall(r"(?:Pss_Anon|Pss_Shmem|SwapPss): +(\d+)", (process / "smaps_rollup").read_text()):
+        usage[f"{service} memory KiB"][f"pid {process.name}"] += int(size)
+    usage[f"{service} threads"][f"pid {process.name}"] = len(os.listdir(process / "task"))
+    for descriptor in (process / "fd").iterdir():
+        with suppress(FileNotFoundError):
+            usage[f"{service} descriptors"][re.sub(r":\[\d+]", "", os.readlink(descriptor))] += 1
+
+
+def _add_registry(usage: Usage, machine: Machine) -> None:
+    for key, found in _read_etcd(machine, "luc/").items():
+        if not (key.startswith(RECEIPT) and found.lease):  # etcd deletes those after a minute
+            usage[_log_of(key) or "registry keys"][key] += 1
+
+
+def _log_of(name: str) -> str:
+    return next((log for log, pattern in LOGS.items() if re.search(pattern, name)), "")
+
+
+def _add_network(usage: Usage, machine: Machine) -> None:
+    for entry in json.loads(machine.sh("nft -j list ruleset"))["nftables"]:
+        ((kind, it),) = entry.items()
+        elements = () if "timeout" in it.get("flags", ()) else it.get("elem", ())
+        name = f"{kind} {it.get('table', '')} {it.get('chain', it.get('name'))}"
+        usage["nftables rules"][name] += 1 + len(elements)
+    usage["network devices"].update(it["ifname"] for it in json.loads(machine.sh("ip -j link")))
+    usage["routes"].update(machine.sh("ip rule; ip -4 route show table all").splitlines())
+
+
+def _add_files(usage: Usage, root: Path) -> None:
+    for folder, _, names in (found for top in FOLDERS for found in os.walk(root / top)):
+        for path in (Path(folder, name) for name in (".", *names)):
+            name = str(path.relative_to(root))
+            with suppress(FileNotFoundError):
+                usage[_log_of(name) or "disk KiB"][name] += path.lstat().st_blocks // 2
+
+
+def lowest(samples: list[Sample]) -> Sample:
+    """Periodic work comes and goes, whereas a leak is in every sample."""
+    return {key: min((it.get(key, Counter()) for it in samples), key=Counter.total) for key in samples[-1]}
+
+
+def leaks(baseline: Sample, sample: Sample) -> Iterator[str]:
+    for (host, resource), parts in sample.items():
+        before = baseline.get((host, resource), Counter())
+        if parts.total() > BOUNDS.get(resource, before.total() * (1 + GROWTH_MAX)):
+            grown = ", ".join(f"{name} +{amount}" for name, amount in (parts - before).most_common(12))
+            yield f"{host}: {resource} grew from {before.total()} to {parts.total()}: {grown}"
+
+
+def table(baseline: Sample, series: dict[str, Sample]) -> str:
+    """A column for each sample, and the growth up to the last."""
+    *_, last = series.values()
+    lines = [f"{'':30}{''.join(f'{title:>9}' for title in series)}   growth"]
+    for host, resource in last:
+        before, *totals = (it.get((host, resource), Counter()).total() for it in (baseline, *series.values()))
+        growth = f"of {BOUNDS[resource]}" if resource in BOUNDS else f"{totals[-1] / max(before, 1) - 1:+.1%}"
+        lines.append(f"{host} {resource:27}{''.join(f'{it:9}' for it in totals)} {growth:>8}")
+    return "\n".join(lines)
