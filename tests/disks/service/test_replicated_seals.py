@@ -182,6 +182,35 @@ def test_seals_follow_an_unreplicated_vm_from_its_promoted_replica(vm: SealedVm,
     )
 
 
+@pytest.mark.parametrize("power_cut", [False, True])
+def test_a_disk_needs_nothing_of_its_source_after_the_last_block(vm: SealedVm, power_cut: bool) -> None:
+    source, former, vm.host = vm.host, vm.name, vm.hosts[2]
+    copy, copied, go = seal_transfer.SealTransfer.run, Event(), Event()
+
+    def stalled(self: seal_transfer.SealTransfer, flags: bytes) -> None:
+        copy(self, flags)
+        copied.set()
+        if not go.is_set():
+            raise OperationFailed("not yet")
+
+    vm.patch.setattr(seal_transfer.SealTransfer, "run", stalled)
+    source.disks.end(former, ROOT, "base")
+    vm.names[ROOT] = "next"
+    vm.host.disks.attach(
+        Attach("next", "base", ROOT, again=True, replicated=True, former=former, source="h1")
+    )
+    assert copied.wait(30.0)
+    vm.burn(source)
+    if power_cut:
+        vm.cut_power(vm.host)
+        vm.host.start()
+        vm.introduce()
+    go.set()
+    vm.mirror.seal("later")
+    assert vm.mirror.whole
+    assert {seal: read_seal(vm.mirror, seal) for seal in vm.seals} == vm.seals
+
+
 def test_a_source_keeps_the_seals_that_it_cannot_send(vm: SealedVm, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MigrationSource, "read_layers", lambda *_: None)
     h1, _, h3 = vm.hosts

@@ -622,8 +622,8 @@ class Mirror(LazyDisk):
         self._check_copied()  # a flush that fails once succeeds without what was fetched
         if not self._masks.sync():  # after a crash, only the states will tell that these chunks are modified
             self._activity.heat(0, self._local.chunks - 1)
-        if source := self._seal_source():
-            self.seals.receive(source.read_bitmaps())
+        if self._seal_source():
+            self.seals.receive()
         after = msgspec.structs.replace(self._base.state, elsewhere=[], elsewhere_bitmap=b"")
         write_state(self._folder, after)
         self._base.state = after

@@ -4,6 +4,9 @@
 2. Each chunk that these need is `ELSEWHERE`, which hides them, until all its layers are durable here.
 3. The layers become seals when the mirror becomes whole. Only then is the former host released.
 
+The seals' bitmaps are copied first, so that nothing is needed of the former host after the last chunk.
+A seal that it drops meanwhile has incomplete layers here, and loses its bitmap.
+
 If the seals do not fit or cannot be read, they stay behind, and `Transfer` copies the rest of the disk.
 """
 
@@ -22,6 +25,7 @@ from typing import Protocol, runtime_checkable
 import msgspec
 from msgspec.structs import replace
 
+from lucos.common.atomic_files import sync_folder, write_durably
 from lucos.disks.mirrors.handover import Source, pack, unpack
 from lucos.disks.mirrors.local.chain import DISK, MODIFIED, Chain, Entry, Seal, layer_file, write_chain
 from lucos.disks.mirrors.local.copy import LocalCopy
@@ -36,7 +40,10 @@ BATCH_BYTES = 64 << 20
 """An interrupted copy resumes after its last complete batch."""
 
 ChunkLayers = dict[str, tuple[int, bytes]]
-"""The mask and the data of a chunk's blocks, by the seal that ends their layer; "" after the last seal."""
+"""The mask and the data of a chunk's blocks, by the seal that ends their layer; "" after the last seal.
+
+Each seal that still exists has an entry, even without blocks.
+"""
 
 log = logging.getLogger(__name__)
 
@@ -88,7 +95,7 @@ def read_layers(local: LocalCopy, chunk: int) -> ChunkLayers | None:
             it.seal.id: end for end, it in enumerate(chain.entries, 1) if it.seal and it.seal.id in lasting
         }
         while chunk not in local.lost:
-            moves, first, found = layers.moves, 0, {}
+            moves, first, found = layers.moves, 0, dict.fromkeys(ends, (0, b""))
             for seal, end in (ends | {"": len(stack)}).items():
                 if mask := sum(mask for _, mask in layers.locate(chunk, stack[first:end])):
                     try:
@@ -123,12 +130,18 @@ class SealTransfer:
         chain, stack = local.layers.view
         pairs = zip(chain.entries[:-1], stack, strict=False)
         self._targets = {entry.seal.id if entry.seal else "": layer for entry, layer in pairs}
+        self._bitmaps = {
+            seal: layer_file(local.folder, MODIFIED, number)
+            for seal, number in chain.incoming_bitmaps.items()
+        }
 
     def run(self, flags: bytes) -> None:
         """Raises `OSError` or `LucError`."""
         local, first = self._local, self._local.layers.chain.next_chunk or 0
         for chunk in compress(range(first), flags):
             self._reveal(chunk)
+        if first == 0 and unreserved_bytes(local.folder) > 0:
+            self._copy_bitmaps()
         chunks = compress(count(first), flags[first:])
         with ThreadPoolExecutor(STREAMS_MAX, "transfer") as threads:
             while batch := [*islice(chunks, max(BATCH_BYTES // local.chunk_bytes, 1))]:
@@ -141,15 +154,26 @@ class SealTransfer:
                 for layer in self._targets.values():
                     os.fdatasync(layer.fd)
                     layer.record(layer.unrecorded())
+                sync_folder(local.folder)  # the deleted bitmaps
                 self._save(batch[-1] + 1)
                 for chunk in batch:
                     self._reveal(chunk)
+
+    def _copy_bitmaps(self) -> None:
+        for seal, bitmap in self._source.read_bitmaps().items():
+            if path := self._bitmaps.get(seal):
+                with self._local.layers.lock:  # a sweep deletes temporary files
+                    write_durably(path, bitmap)
 
     def _copy(self, chunk: int) -> bool:
         local = self._local
         if (found := self._source.read_layers(chunk)) is None:
             return False
+        for seal in self._bitmaps.keys() - found.keys():
+            self._bitmaps[seal].unlink(missing_ok=True)
         for seal, (mask, data) in reversed(found.items()):
+            if not mask:
+                continue
             layer, at = self._targets[seal], 0
             for begin, end in local.runs(chunk, mask):
                 write_sparse(layer.fd, chunk * local.chunk_bytes + begin, data[at : at + end - begin])

@@ -93,17 +93,18 @@ class Seals:
         chain = self._layers.chain
         return chain.lasting | chain.incoming
 
-    def receive(self, bitmaps: dict[str, bytes]) -> None:
-        """Seal the complete layers of those incoming seals that their source still has."""
+    def receive(self) -> None:
+        """Seal the complete layers of those incoming seals that have their bitmap."""
         layers, entries = self._layers, [*self._layers.chain.entries]
+        numbers = layers.chain.incoming_bitmaps.items()
+        bitmaps = {seal: it for seal, it in numbers if layer_file(layers.folder, MODIFIED, it).exists()}
         seals = {at: it.seal for at, it in enumerate(entries) if it.seal and it.seal.id in bitmaps}
         for base in {(it.base.blob, it.base.number) for it in seals.values() if self._base.state.own}:
             with suppress(UnknownObject):  # that costs a seal, and must not cost the disk
                 self._blobs.pin(self._base.state.id, *base)
         with self._changing():
             for at, seal in seals.items():
-                entries[at] = replace(entries[at], bitmap=entries[at + 1].number)
-                write_durably(layer_file(layers.folder, MODIFIED, entries[at].bitmap), bitmaps[seal.id])
+                entries[at] = replace(entries[at], bitmap=bitmaps[seal.id])
             layers.save(replace(layers.chain, entries=tuple(entries), next_chunk=None))
 
     def add(

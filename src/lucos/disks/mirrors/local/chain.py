@@ -7,6 +7,7 @@ import os
 from array import array
 from collections.abc import Iterable
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 
 import msgspec
@@ -80,6 +81,12 @@ class Chain(msgspec.Struct, frozen=True):
     @property
     def incoming(self) -> frozenset[str]:
         return frozenset(it.seal.id for it in self.entries if it.seal and self.next_chunk is not None)
+
+    @property
+    def incoming_bitmaps(self) -> dict[str, int]:
+        """The `bitmap` that each incoming seal will have."""
+        pairs = pairwise(self.entries) if self.incoming else ()
+        return {entry.seal.id: above.number for entry, above in pairs if entry.seal}
 
     @property
     def seals(self) -> list[Seal]:

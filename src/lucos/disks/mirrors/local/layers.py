@@ -223,6 +223,7 @@ class Layers:
             for kind in (DISK, MASKS, FLUSHED, MODIFIED, CHECKSUMS):
                 of_seal = kind in (MODIFIED, CHECKSUMS)
                 listed = {entry.bitmap if of_seal else entry.number for entry in self.chain.entries}
+                listed.update(self.chain.incoming_bitmaps.values())
                 for number, path in numbered_files(self.folder, kind).items():
                     if number not in listed:
                         path.unlink()
