@@ -615,14 +615,27 @@ def test_a_checkpoint_is_removed_during_the_copy_of_another(number: int) -> None
     assert [it.number for it in story.do(requests.Checkpoints("a"))] == [3 - number, 3]
 
 
-def test_a_restore_warns_of_the_damage_that_a_scrub_has_found() -> None:
+def test_a_checkpoint_that_a_scrub_has_found_damaged_is_restored_only_by_force() -> None:
     story = Sealed()
     for disk in (it for disks in story.fleet.disks.on.values() for it in disks.values()):
         disk.damage = "the copies differ"
     story.do(requests.ScrubDisk("d"))
-    story.simulation.listeners.append((events := []).append)
-    story.do(requests.Restore("a", 1), VM, "d+disk")
-    assert [it.subject for it in events if "is damaged, so the restored" in it.text] == ["d+disk"]
+    for dry_run in (True, False):
+        assert "--force" in story.type("restore", requests.Restore("a", 1, dry_run)).error
+    story.do(requests.Checkpoint("a"))
+    story.do(requests.Restore("a"), VM, "d+disk")
+    story.do(requests.Restore("a", 1, force=True), VM, "d+disk")
+
+
+def test_a_damaged_snapshot_is_restored_only_by_force() -> None:
+    story = Sealed()
+    story.do(requests.DetachDisk("d"))
+    number = int(story.do(requests.SnapshotDisk("d")).image.partition("@")[2])
+    for disk in (it for disks in story.fleet.disks.on.values() for it in disks.values()):
+        disk.damage = "the copies differ"
+    story.do(requests.ScrubDisk("d"))
+    assert "--force" in story.type("restore", requests.RevertDisk("d", number)).error
+    story.do(requests.RevertDisk("d", number, force=True), "d+disk")
 
 
 def test_a_restore_names_the_silent_host_and_not_that_of_the_last_copy() -> None:

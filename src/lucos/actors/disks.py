@@ -46,6 +46,7 @@ class ScrubStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     """A disk's scrubs on its host. The last one `ended_s` (Unix time), `uncompared` with its replica or not.
 
     `progress` and `damage` are texts for users: on the running scrub, and on what could not be repaired.
+    `damaged_seals` may have wrong data on this host.
     """
 
     ended_s: float = 0.0
@@ -53,6 +54,7 @@ class ScrubStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     damage: str = ""
     repaired_chunks: int = 0
     uncompared: bool = False
+    damaged_seals: tuple[str, ...] = ()
 
 
 class LocalDisk(msgspec.Struct, frozen=True):
@@ -305,6 +307,7 @@ class StartScrub(Ask[Performed], frozen=True):
     """Scrub a disk and its replica in the background. Other hosts ask the volume manager."""
 
     disk: str
+    overwrite_replica: bool = False
 
 
 class ReclaimDisk(Ask[Performed], frozen=True):

@@ -176,13 +176,14 @@ class RestoreVe(Ask["Managed"], frozen=True):
     """Stop a VE if it exists, and start it from a checkpoint (0: the newest).
 
     `finish_only` does nothing unless the restore of that checkpoint has begun and not ended.
-    Guests get `shutdown_s` to shut down before their power is cut.
+    Guests get `shutdown_s` to shut down before their power is cut. `force` accepts damaged data.
     """
 
     ve: str
     number: int = 0
     finish_only: bool = False
     shutdown_s: float = 0.0
+    force: bool = False
 
 
 class Evacuate(Ask["Managed"], frozen=True):
@@ -214,7 +215,7 @@ class ManageDisk(Ask["Managed"], frozen=True):
     """create, attach, detach, resize, snapshot, revert or rm a data disk, or forget its seal `version`.
 
     `disk` gives the name and the wanted size. `from_store` attaches the store's copy, even if a dead host had
-    newer data. A new disk gets the `tags`. `store` uploads a snapshot.
+    newer data. A new disk gets the `tags`. `store` uploads a snapshot. `force` reverts to a damaged one.
     """
 
     verb: str
@@ -225,6 +226,7 @@ class ManageDisk(Ask["Managed"], frozen=True):
     from_store: bool = False
     tags: tuple[str, ...] = ()
     store: bool = False
+    force: bool = False
 
 
 class TagVe(Ask["Managed"], frozen=True):

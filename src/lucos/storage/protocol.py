@@ -235,6 +235,7 @@ class StartScrub(Request[None]):
     """See `actors.disks.StartScrub`."""
 
     disk: str
+    overwrite_replica: bool = False
 
 
 @request("reclaim_disk")

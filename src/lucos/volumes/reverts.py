@@ -14,10 +14,11 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from lucos.actors import Calls, World, address
-from lucos.actors.disks import RevertDisk
+from lucos.actors.disks import LocalDisk, RevertDisk
 from lucos.actors.ports import Performed
 from lucos.common.errors import OperationFailed, Refused, Unreachable
 from lucos.model.events import EventKind
+from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import seal_of, sealed
 from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Lineage, Seal, Volume, Why, display_name
@@ -34,8 +35,6 @@ class Need(NamedTuple):
     host: str
     pool: str
     share: float
-    damage: str = ""
-    """What the disk's last scrub could not repair."""
 
 
 async def revert_need(
@@ -51,8 +50,16 @@ async def revert_need(
     answer: Performed | None = await calls.reply(address(volume.hosts[0], VOLUME_MANAGER), order, STORE_S)
     if not (answer and answer.ok):
         return None
-    damage = disk.scrub.damage if disk.scrub else ""
-    return Need("" if disk.shared else volume.hosts[0], disk.pool, answer.space_share, damage)
+    return Need("" if disk.shared else volume.hosts[0], disk.pool, answer.space_share)
+
+
+def refuse_damaged(disk: LocalDisk, seal: str) -> None:
+    if disk.scrub and seal in disk.scrub.damaged_seals:
+        raise Refused(
+            f"a scrub has found damage in the data that {display_name(disk.volume)} would be restored to",
+            hint="restore another checkpoint or a backup, or add --force to accept wrong data; "
+            f"luc disk scrub {disk.volume.removesuffix(OF_DISK)} checks it again",
+        )
 
 
 def fitting(needs: Mapping[str, Need]) -> list[str]:

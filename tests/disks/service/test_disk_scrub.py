@@ -12,6 +12,7 @@ from threading import Event
 import pytest
 
 from lucos.actors.disks import ScrubStatus
+from lucos.disks.mirrors.local.chain import read_chain
 from lucos.disks.pools.read_errors import recent_repairs
 from lucos.disks.replicas.resync import Resync
 from lucos.disks.scrub import comparison, scrubber, state
@@ -58,10 +59,10 @@ class ScrubbedVm(FailingVm):
     def turn(self) -> ScrubStatus:
         for host in self.hosts:
             Scrubber(host.disks, Scrubs(host.disks).step, host.mover.progress, PERIOD_S).round()
-        return state.scrub_status(self.folder())
+        return state.scrub_status(self.folder(), read_chain(self.folder()).lasting)
 
-    def scrub(self) -> ScrubStatus:
-        Scrubs(self.host.disks).request(self.name)
+    def scrub(self, *, overwrite_replica: bool = False) -> ScrubStatus:
+        Scrubs(self.host.disks).request(self.name, overwrite_replica)
         return self.turn()
 
     def shut_down(self) -> None:
@@ -157,6 +158,45 @@ def test_a_difference_without_a_checksum_is_reported_until_the_copies_agree(vm) 
     assert vm.primary.replica
     vm.put(b"b")
     assert not vm.scrub().damage
+
+
+def test_only_the_seals_that_show_a_damaged_block_count_as_damaged(vm) -> None:
+    vm.primary.seal("monday")
+    vm.turn()
+    for copy in ("disk", "replica"):
+        vm.spoil(copy, ROT)
+    vm.mirror.write(BLOCK, memoryview(b"b" * BLOCK))
+    vm.primary.seal("tuesday")  # gets no checksum, and both copies agree
+    assert vm.scrub().damaged_seals == ("monday", "tuesday")
+    vm.primary.seal("wednesday")
+    assert vm.turn().damaged_seals == ("monday", "tuesday", "wednesday")
+    vm.mirror.write(0, memoryview(b"c" * CHUNK))
+    vm.primary.seal("thursday")
+    assert vm.scrub().damaged_seals == ("monday", "tuesday", "wednesday")
+
+
+@pytest.mark.parametrize(("seals", "stopped"), [("", False), ("", True), ("ab", False), ("ab", True)])
+def test_a_replica_that_differs_is_overwritten_on_request(vm, seals: str, stopped: bool) -> None:
+    vm.spoil("replica", ROT)
+    for seal in seals:  # the replica's checksums are those of wrong data
+        vm.primary.seal(seal)
+    if stopped:
+        vm.shut_down()
+    assert "differ" in vm.scrub().damage
+    status = vm.scrub(overwrite_replica=True)
+    assert status == ScrubStatus(status.ended_s, repaired_chunks=1)
+    assert vm.has("replica", b"a" * CELL)
+    status = vm.scrub()
+    assert status == ScrubStatus(status.ended_s)
+
+
+def test_a_damaged_disk_never_overwrites_its_replica(vm) -> None:
+    vm.primary.seal("monday")
+    vm.turn()
+    vm.spoil("disk", ROT)
+    vm.spoil("replica", b"<other bits>")
+    assert vm.scrub(overwrite_replica=True).damaged_seals == ("monday",)
+    assert not vm.has("replica", ROT)
 
 
 def test_a_guest_writes_during_each_request_without_an_alarm(vm) -> None:
@@ -261,10 +301,11 @@ def test_a_scrub_starts_on_schedule_and_resumes(vm) -> None:
 
 
 def test_real_services_repair_the_disk_of_a_running_guest(tmp_path: Path) -> None:
-    with services(tmp_path, 2, "from lucos.disks.scrub import scrubber; scrubber.IDLE_S = 0.05") as (host, _):
+    with services(tmp_path, 2, "from lucos.disks.scrub import scrubber; scrubber.IDLE_S = 0.05") as hosts:
+        host, other = hosts
 
-        def scrub() -> ScrubStatus:
-            host.ask(protocol.StartScrub("db"))
+        def scrub(*, overwrite_replica: bool = False) -> ScrubStatus:
+            host.ask(protocol.StartScrub("db", overwrite_replica))
             wait_until(lambda: not host.listed()["db"].scrub.progress, PATIENCE_S, "the scrub")
             return host.listed()["db"].scrub
 
@@ -278,6 +319,14 @@ def test_real_services_repair_the_disk_of_a_running_guest(tmp_path: Path) -> Non
         status = scrub()
         assert status == ScrubStatus(status.ended_s, repaired_chunks=1)
         assert host.read("db", 0) == filled(7)
+        host.write("db", 0, 8)
+        (top,) = other.settings.folder.parent.glob("replicas/*/disk.1")
+        with top.open("r+b") as file:
+            file.write(ROT)
+        host.ask(protocol.Seal("db", "fedcba9876543210"))
+        assert scrub().damaged_seals == ("fedcba9876543210",)
+        status = scrub(overwrite_replica=True)
+        assert status == ScrubStatus(status.ended_s, repaired_chunks=1)
 
 
 def test_a_scrub_reads_past_the_page_cache(vm) -> None:

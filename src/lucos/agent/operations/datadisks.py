@@ -67,12 +67,14 @@ async def snapshot_disk(context: Context, request: requests.SnapshotDisk) -> Out
 
 
 @operation(
-    requests.RevertDisk, needs=Permission.OPERATE, owners=rule("version", growth.keep, disk=Scope.disk)
+    requests.RevertDisk, needs=Permission.OPERATE, owners=rule("version force", growth.keep, disk=Scope.disk)
 )
 async def revert_disk(context: Context, request: requests.RevertDisk) -> Outcome:
     if isinstance(request.version, str) and not seal_of(f"{request.disk}@{request.version}"):
         raise InputError(f"{request.version!r} is no seal", hint="give a snapshot's number without quotes")
-    return await _manage(context, "revert", DataDisk(request.disk), version=request.version)
+    return await _manage(
+        context, "revert", DataDisk(request.disk), version=request.version, force=request.force
+    )
 
 
 @operation(requests.DeleteDisk, needs=Permission.OPERATE, owners=rule(disk=Scope.disk))

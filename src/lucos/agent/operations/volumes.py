@@ -266,7 +266,8 @@ async def scrub_disk(context: Context, request: requests.ScrubDisk) -> Outcome:
         raise Refused(f"{name} is in a shared pool", hint="scrub that pool on its file server")
     if not disk.scrub:
         raise Refused(f"the disk service of {host} is too old for scrubs", hint="luc cluster upgrade")
-    await call(agent, address(host, VOLUME_MANAGER), partial(StartScrub, disk=disk.disk), REPORT_S)
+    order = partial(StartScrub, disk=disk.disk, overwrite_replica=request.overwrite_replica)
+    await call(agent, address(host, VOLUME_MANAGER), order, REPORT_S)
     return Outcome(name, True, node=host, note="luc disk ls shows the progress and the result")
 
 

@@ -37,11 +37,15 @@ class Forget(Request[None], frozen=True):
 
 
 class Restore(Request[list[Outcome]], frozen=True):
-    """`checkpoint`: 0 is the newest. A `dry_run` only checks that the checkpoint is usable."""
+    """`checkpoint`: 0 is the newest. A `dry_run` only checks that the checkpoint is usable.
+
+    `force` restores it even if a scrub has found it damaged.
+    """
 
     ve: str
     checkpoint: int = 0
     dry_run: bool = False
+    force: bool = False
 
 
 class Cloned(msgspec.Struct, frozen=True):

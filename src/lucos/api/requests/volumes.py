@@ -68,10 +68,11 @@ class SnapshotDisk(Request[Outcome], frozen=True):
 
 
 class RevertDisk(Request[Outcome], frozen=True):
-    """`version`: the number of a snapshot, or the `seal-ID` of a checkpoint."""
+    """`version`: the number of a snapshot, or the `seal-ID` of a checkpoint. `force` accepts damage."""
 
     disk: DiskName
     version: int | str
+    force: bool = False
 
 
 class DeleteDisk(Request[Outcome], frozen=True):
@@ -138,9 +139,13 @@ class Store(Request[None], frozen=True):
 
 
 class ScrubDisk(Request[Outcome], frozen=True):
-    """Start a scrub of a `disk` and its replica: a data disk, or VE.VM. `disks` shows the progress."""
+    """Start a scrub of a `disk` and its replica: a data disk, or VE.VM. `disks` shows the progress.
+
+    `overwrite_replica`: where the copies differ and no checksum decides, the replica gets the disk's data.
+    """
 
     disk: str
+    overwrite_replica: bool = False
 
 
 class Losses(Request[list[str]], frozen=True):

@@ -260,6 +260,7 @@ class Inventory:
         # Last: the copy that a move left would look like the VM's disk if it was deleted meanwhile.
         if (mirror or not served) and not unavailable and not folder.exists:
             raise UnknownObject(f"no disk {name} is on this host")
+        seals = () if unavailable else tuple(folder.seals)
         disk = LocalDisk(
             name,
             label.volume,
@@ -285,14 +286,16 @@ class Inventory:
             unsaved_bytes=content.unsaved_bytes,
             whole=content.whole,
             restored=bool(content.base and content.base.data_in == "pool"),
-            scrub=UNSET if unavailable or is_shared(record.pool) else scrub_status(folder.path),
+            scrub=UNSET
+            if unavailable or is_shared(record.pool)
+            else scrub_status(folder.path, frozenset(seals)),
             fetch_error=_fetch_error(mirror),
         )
         if record.pool:
             disk = replace(disk, pool_full=False)
             with suppress(OSError):  # the next list reports the pool
                 disk = self._with_pool(disk, record.pool, mirror)
-        if not unavailable and (seals := tuple(folder.seals)):
+        if seals:
             disk = self._with_seals(disk, seals)
         return disk, content.base
 

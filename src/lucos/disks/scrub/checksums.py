@@ -65,6 +65,11 @@ class Checksums:
                 finally:
                     os.close(fd)
 
+    def forget(self, seal: str, chunk: int) -> None:
+        for span in self.spans[:-1]:
+            if span.seal == seal:
+                self.write(span, chunk, [0])
+
     def inherit(self, first: int, end: int) -> list[int]:
         """Copy the checksums of unchanged chunks from seal to seal. Returns the chunks that lack one."""
         missing: set[int] = set()

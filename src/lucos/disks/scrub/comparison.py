@@ -5,7 +5,8 @@
 3. A suspect chunk is read again while its writes are watched. After a write, its present state is skipped.
 4. Only a copy with a read error or a wrong checksum is rewritten, and the result must match its checksum.
    Without a checksum, only unreadable blocks are rewritten, and all other blocks must agree.
-5. Any other difference is reported, and both copies stay as they are.
+5. Any other difference is reported, and both copies stay as they are, unless the user has the replica
+   overwritten.
 """
 
 from __future__ import annotations
@@ -97,6 +98,27 @@ class Comparison:
                 problems = self._examine(chunk)
         return any(host for _, host in before.keys() - problems.keys()), problems
 
+    def overwrite_replica(self, chunk: int, problems: Problems) -> Problems:
+        """Give the replica this host's data, unless that is damaged too. Returns the problems left."""
+        for seal in self._reader.read(chunk):
+            if not self._client or any(host == self.node for _, host in problems):
+                break
+            if any(it == seal for it, _ in problems):
+                self._repair(chunk, seal, self._client.node, overwrite=True)
+                problems = self._examine(chunk)
+        return problems
+
+    def suspect_seals(self, chunk: int, problems: Problems) -> set[str]:
+        """The seals that may be wrong on this host. One without a checksum may share a damaged block."""
+        found = {seal for seal, host in problems if host in ("", self.node)}
+        doubted: set[tuple[int, bytes]] = set()
+        for seal, reading in self._reader.read(chunk).items():
+            if reading.is_damaged:
+                doubted.update(reading.blocks().items())
+            elif not (reading.expected or doubted.isdisjoint(reading.blocks().items())):
+                found.add(seal)
+        return found
+
     def _examine(self, chunk: int) -> Problems:
         for _ in range(TRIES):
             self._check()
@@ -129,14 +151,22 @@ class Comparison:
                     found[seal, ""] = f"the copies on {self.node} and {other} differ"
         return found
 
-    def _repair(self, chunk: int, seal: str, host: str, *, trusted: bool) -> None:
+    def _repair(
+        self, chunk: int, seal: str, host: str, *, trusted: bool = False, overwrite: bool = False
+    ) -> None:
         client = self._client if seal or self.in_sync else None
         with self._watched(chunk) as written:
             base = cache(partial(self._read_base, chunk, seal))
             mine = self._reader.read(chunk).get(seal)
             theirs = client.ask(Fetch(chunk, seal), Fetched) if client else Fetched()
             target, source = (mine, theirs.reading) if host == self.node else (theirs.reading, mine)
-            if not (target and (blocks := replacements(target, source, base, trusted=trusted))):
+            if not target:
+                return
+            if overwrite:  # even without blocks, as the checksum may be that of wrong data
+                blocks = _differing_blocks(target, source, base)
+            else:
+                blocks = replacements(target, source, base, trusted=trusted) or None
+            if blocks is None:
                 return
             self._confirm()
             with self._reader.kept_open(), self._local.layers.lock, ExitStack() as paused:
@@ -153,7 +183,7 @@ class Comparison:
                         self._source[0].change(Kind.DATA, at, size, blocks[block][:size])
                     blocks = {}  # that host only notes the repair
         if client:
-            client.ask(Rewrite(chunk, seal, blocks, theirs.token), bool)
+            client.ask(Rewrite(chunk, seal, blocks, theirs.token, new_checksum=overwrite), bool)
 
     def _read_base(self, chunk: int, seal: str) -> bytes | None:
         bases = {it.id: it.base for it in self._local.layers.chain.seals}
@@ -225,6 +255,22 @@ def replacements(
         if target.expected in (0, checksum(data, target.present)):
             return blocks
     return {}
+
+
+def _differing_blocks(
+    target: Reading, source: Reading | None, base: Callable[[], bytes | None]
+) -> dict[int, bytes] | None:
+    """The blocks that make `target` equal to `source`, by number; None if one of them is unknown."""
+    if source is None or source.is_damaged:
+        return None
+    good = source.blocks()
+    if lacking := target.present & ~source.present:
+        if not (data := base()):
+            return None
+        good |= Reading(data, lacking).blocks()
+    return {
+        it: good[it] for it, old in target.blocks().items() if target.unreadable >> it & 1 or old != good[it]
+    }
 
 
 def repair_stopped(

@@ -22,7 +22,7 @@ from lucos.disks.replicas.follower import FAILURES
 from lucos.disks.replicas.protocol import FLUSH_MAX_S, RemoteReplica, new_id
 from lucos.disks.replicas.secondaries import Secondaries
 from lucos.disks.replicas.session import FENCED, PARTIAL
-from lucos.disks.scrub.checksums import HEAD
+from lucos.disks.scrub.checksums import HEAD, Checksums
 from lucos.disks.scrub.reader import DriveReader, Reading
 from lucos.images.stores.chunk_server import Handler, handler
 from lucos.images.stores.requests import READ_BYTES
@@ -75,6 +75,7 @@ class Rewrite(msgspec.Struct, frozen=True, tag=True):
     seal: str
     blocks: dict[int, bytes]
     token: str
+    new_checksum: bool = False
 
 
 _REQUESTS = msgspec.msgpack.Decoder(Compare | Fetch | Rewrite)
@@ -163,6 +164,8 @@ def _perform(
                 if answer := request.token == token:
                     with mirror.local.layers.lock:
                         reader.rewrite(request.chunk, request.seal, request.blocks)
+                        if request.new_checksum:
+                            Checksums(mirror.local.layers).forget(request.seal, request.chunk)
                     note_repair(disks, mirror.local.folder)
         reader.check()
     return _pack(answer)

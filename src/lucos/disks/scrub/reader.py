@@ -41,6 +41,11 @@ class Reading(msgspec.Struct, frozen=True):
     def is_damaged(self) -> bool:
         return bool(self.unreadable) or self.expected not in (0, self.actual)
 
+    def blocks(self) -> dict[int, bytes]:
+        """The present blocks, by number."""
+        size = len(self.data) // BLOCKS
+        return {it: self.data[it * size : (it + 1) * size] for it in range(BLOCKS) if self.present >> it & 1}
+
     def digest(self, blocks: int) -> int:
         return self.actual if blocks == self.present else checksum(self.data, blocks)
 

@@ -10,6 +10,7 @@ from functools import partial
 from threading import Event, Thread
 from time import monotonic
 
+from lucos.common.atomic_files import write_durably
 from lucos.common.errors import LucError, Refused, UnknownObject
 from lucos.disks.guest.folders import DiskFolder, disk_names
 from lucos.disks.mirrors import Mirror
@@ -24,7 +25,7 @@ from lucos.disks.scrub.checksums import HEAD, Checksums
 from lucos.disks.scrub.comparison import Comparison, Problems
 from lucos.disks.scrub.protocol import POLL_S, ReplicaFailed
 from lucos.disks.scrub.reader import DriveReader
-from lucos.disks.scrub.state import REQUESTED, Pass, ScrubState, load, save
+from lucos.disks.scrub.state import OVERWRITE, REQUESTED, Pass, ScrubState, load, save
 from lucos.disks.state.guest_disk import GuestDisk
 from lucos.disks.state.served_disks import ServedDisks
 
@@ -73,12 +74,12 @@ class Scrubs:
     def __init__(self, disks: ServedDisks) -> None:
         self._disks = disks
 
-    def request(self, disk: str) -> None:
+    def request(self, disk: str, overwrite_replica: bool = False) -> None:
         """Have a scrub start from the beginning."""
         self._disks.check_answers(folder := self._disks.folder(disk))
         if not folder.exists:
             raise UnknownObject(f"no disk {disk} is on this host")
-        (folder.path / REQUESTED).touch()
+        write_durably(folder.path / REQUESTED, OVERWRITE if overwrite_replica else b"")
 
     def step(self, disk: str, period_s: float) -> bool:
         """Take one turn. Returns False if the disk is busy or the turn has failed."""
@@ -87,8 +88,12 @@ class Scrubs:
             reader, state = DriveReader(mirror), load(folder.path)
             pace = _Pace(reader, lambda: must_yield() or self._is_moving(folder))
             state.seen_s, state.error = state.seen_s or time.time(), ""
-            if (folder.path / REQUESTED).exists() or (not state.running and state.is_due(period_s)):
-                state.running = Pass(mirror.local.chunks)
+            requested = (folder.path / REQUESTED).exists()
+            if requested or (not state.running and state.is_due(period_s)):
+                overwrite = requested and (folder.path / REQUESTED).read_bytes() == OVERWRITE
+                state.begin(
+                    Pass(mirror.local.chunks, overwrite_replica=overwrite, seals=mirror.seals.lasting)
+                )
                 with mirror.kept_open():
                     save(folder.path, state)
                     (folder.path / REQUESTED).unlink(missing_ok=True)
@@ -151,8 +156,12 @@ def _advance(comparison: Comparison, mirror: Mirror, run: Pass, pace: _Pace) -> 
         end, suspects = comparison.scan(run.cursor)
         for chunk in suspects:
             repaired, problems = comparison.resolve(chunk)
+            if problems and run.overwrite_replica:
+                problems = comparison.overwrite_replica(chunk, problems)
+                repaired |= not problems
             run.repaired_chunks += repaired
             if problems:
+                run.suspects |= comparison.suspect_seals(chunk, problems)
                 text = _describe(problems, chunk * mirror.local.chunk_bytes)
                 run.damaged_chunks, run.problem = run.damaged_chunks + 1, run.problem or text
                 run.needs_replica |= any(host != comparison.node for _, host in problems)

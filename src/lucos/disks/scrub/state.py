@@ -11,11 +11,13 @@ import msgspec
 from lucos.actors.disks import ScrubStatus
 from lucos.common.atomic_files import write_durably
 from lucos.common.plain import counted
+from lucos.disks.scrub.checksums import HEAD
 from lucos.model.ready import ready
 
 FILE = "scrub.json"
 REQUESTED = "scrub.requested"
-"""Marker file: a user has asked for a scrub."""
+"""Marker file: a user has asked for a scrub. It is empty, or contains `OVERWRITE`."""
+OVERWRITE = b"overwrite the replica"
 DAY_S = 86_400.0
 
 
@@ -31,6 +33,15 @@ class Pass(msgspec.Struct):
     """Some of the damage cannot be seen without the replica."""
     uncompared: bool = False
     ended_s: float = 0.0
+    overwrite_replica: bool = False
+    seals: frozenset[str] = frozenset()
+    """The disk's seals when the scrub began."""
+    suspects: frozenset[str] = frozenset()
+    """The seals, and `HEAD`, that may have wrong data on this host."""
+
+    def damaged_seals(self, seals: frozenset[str]) -> frozenset[str]:
+        """A later seal inherits the damage of `HEAD`."""
+        return seals & self.suspects | (seals - self.seals if HEAD in self.suspects else frozenset())
 
 
 @ready
@@ -54,10 +65,17 @@ class ScrubState(msgspec.Struct):
         since_s, wait_s = (self.last.ended_s, period_s) if self.last.ended_s else (self.seen_s, DAY_S)
         return bool(period_s) and abs(time.time() - since_s) >= wait_s
 
+    def begin(self, new: Pass) -> None:
+        if self.running:
+            self.last.suspects |= self.running.damaged_seals(new.seals)
+        self.running = new
+
     def finish(self, done: Pass) -> None:
-        if done.uncompared and self.last.needs_replica and not done.damaged_chunks:
+        if done.uncompared and self.last.needs_replica:
             done.needs_replica = True
-            done.damaged_chunks, done.problem = self.last.damaged_chunks, self.last.problem
+            done.suspects |= self.last.damaged_seals(done.seals | {HEAD})
+            if not done.damaged_chunks:
+                done.damaged_chunks, done.problem = self.last.damaged_chunks, self.last.problem
         done.ended_s, self.last, self.running, self.failures = time.time(), done, None, 0
 
 
@@ -72,7 +90,7 @@ def save(folder: Path, state: ScrubState) -> None:
     write_durably(folder / FILE, msgspec.json.encode(state))
 
 
-def scrub_status(folder: Path) -> ScrubStatus:
+def scrub_status(folder: Path, seals: frozenset[str] = frozenset()) -> ScrubStatus:
     requested, state = os.path.exists(folder / REQUESTED), load(folder)
     running, last = state.running, state.last
     progress = "queued" if requested else f"{100 * running.cursor // running.chunks} %" if running else ""
@@ -81,4 +99,5 @@ def scrub_status(folder: Path) -> ScrubStatus:
     damage = running.problem if running else ""
     if last.damaged_chunks:
         damage = f"{last.problem} ({counted(last.damaged_chunks, 'chunk')} in all)"
-    return ScrubStatus(last.ended_s, progress, damage, last.repaired_chunks, last.uncompared)
+    damaged = sorted(last.damaged_seals(seals) | (running or last).damaged_seals(seals))
+    return ScrubStatus(last.ended_s, progress, damage, last.repaired_chunks, last.uncompared, tuple(damaged))

@@ -48,6 +48,7 @@ from lucos.environments.waiting.queue import Occupied
 from lucos.environments.workflows.disks.boot_swap import retire_for_restore, swapped_since
 from lucos.environments.workflows.disks.memory_space import check_memory_fits
 from lucos.environments.workflows.disks.sealing import (
+    check_undamaged,
     copy_reverted,
     lost_hosts,
     rescue_seals,
@@ -108,6 +109,8 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
             local |= (stale := await _in_stale_replicas(ctx, chosen))
             trashed = await _in_trash(ctx, asked_of, chosen, local)
             local |= {volume: it.hosts[0] for volume, it in trashed.items()}
+            if not (request.force or _has_begun(asked_of, chosen.number)):
+                await check_undamaged(ctx, seals_of(chosen.disks), trashed)
             await lock.during_copy(_upload(ctx, chosen, {*seals.values()} - local.keys()))
             stored |= seals.keys()
         survey = await ctx.survey()
@@ -249,7 +252,11 @@ async def _hosts_of(ctx: TrackerContext, volumes: set[str]) -> dict[str, str]:
 
 def _is_obsolete(request: RestoreVe, ve: VirtualEnvironment | None) -> bool:
     """Whether another host has finished the restore. A repetition would discard what was written since."""
-    return request.finish_only and not (ve and (ve.state, ve.restored) == (VeState.RESTORING, request.number))
+    return request.finish_only and not _has_begun(ve, request.number)
+
+
+def _has_begun(ve: VirtualEnvironment | None, number: int) -> bool:
+    return ve is not None and (ve.state, ve.restored) == (VeState.RESTORING, number)
 
 
 async def _check_memory(

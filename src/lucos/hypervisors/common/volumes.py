@@ -160,7 +160,7 @@ class Storage:
                 share = await self._send(protocol.RevertDisk(request.disk, request.seal, request.dry_run))
                 return Performed(call_id, True, space_share=share or 0.0)
             case StartScrub():
-                await self._ask(protocol.StartScrub(request.disk))
+                await self._ask(protocol.StartScrub(request.disk, request.overwrite_replica))
             case DropDisk():
                 await self._change(protocol.Drop(request.disk, request.left))
             case LookUpImages():

@@ -521,7 +521,8 @@ class Disks:
 
     def scrub(self, host: Host, name: str) -> None:
         disk = self.find(host, name)
-        disk.scrub = ScrubStatus(self._simulation.now_s, damage=disk.damage)
+        seals = tuple(disk.seals) if disk.damage else ()
+        disk.scrub = ScrubStatus(self._simulation.now_s, damage=disk.damage, damaged_seals=seals)
 
     def reclaim(self, host: Host, name: str, former: str) -> None:
         if name in self.on.get(host, {}):

@@ -18,7 +18,8 @@ UNREPLICATED = "the image store keeps only one copy"
 def damage_fix(volume: str) -> str:
     return (
         "check the drives (smartctl); restore the data (luc backup restore) or delete the damaged checkpoint "
-        f"(luc checkpoint rm); then luc disk scrub {volume.removesuffix(OF_DISK)}"
+        f"(luc checkpoint rm); then luc disk scrub {volume.removesuffix(OF_DISK)}, "
+        "with --overwrite-replica if only the replica is wrong"
     )
 
 

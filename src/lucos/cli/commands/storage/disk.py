@@ -68,9 +68,19 @@ def disk_show(cli: Cli, name: Name) -> None:
 
 
 @command(disk, "luc disk scrub shop.db", name="scrub")
-def disk_scrub(cli: Cli, name: Annotated[str, "A data disk, or VE.VM for the system disk of a VM."]) -> None:
+def disk_scrub(
+    cli: Cli,
+    name: Annotated[str, "A data disk, or VE.VM for the system disk of a VM."],
+    overwrite_replica: Annotated[bool, "Where the copies differ, give the replica the disk's data."] = False,
+    yes: Yes = False,
+) -> None:
     """Verify a disk and its replica in the background, and repair damage."""
-    _do(cli, requests.ScrubDisk(name), f"starting a scrub of {name}", f"queued a scrub of {name}")
+    if overwrite_replica:
+        confirm(
+            f"overwrite the replica of {name}? if the disk is the wrong copy, the right data is lost", yes
+        )
+    request = requests.ScrubDisk(name, overwrite_replica)
+    _do(cli, request, f"starting a scrub of {name}", f"queued a scrub of {name}")
 
 
 @command(trash, "luc trash ls", name="ls")
@@ -201,6 +211,7 @@ def revert(
     saved: Annotated[
         str, typer.Argument(metavar="NAME@NUMBER", help="The snapshot, as luc disk snapshot printed it.")
     ],
+    force: Annotated[bool, "Restore it even if a scrub has found it damaged."] = False,
     yes: Yes = False,
 ) -> None:
     """Revert a detached data disk to a snapshot."""
@@ -211,7 +222,7 @@ def revert(
         raise InputError(f"{saved} names no snapshot", hint=hint)
     question = f"take the disk {name} back to snapshot {number}? what was written since stays a snapshot"
     confirm_known(cli, name + OF_DISK, question, yes)
-    request = requests.RevertDisk(name, number if seal_of(saved) else int(number))
+    request = requests.RevertDisk(name, number if seal_of(saved) else int(number), force)
     _do(cli, request, f"reverting {name}", f"{name} is as it was in {saved}")
 
 

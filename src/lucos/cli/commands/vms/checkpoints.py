@@ -92,6 +92,7 @@ def restore(
         int | None, typer.Argument(min=1, help="The number in luc checkpoint ls.", show_default="the newest")
     ] = None,
     checkpoint: Annotated[int | None, typer.Option(min=1, help="The same as NUMBER.")] = None,
+    force: Annotated[bool, "Restore it even if a scrub has found it damaged."] = False,
     yes: Yes = False,
     watch: Watch = False,
 ) -> None:
@@ -102,7 +103,7 @@ def restore(
     to = f"checkpoint {checkpoint}" if checkpoint else "its newest checkpoint"
     lost = "what its VMs wrote since goes to the trash, on data disks too; their settings go back as well"
     _confirm(cli, ve, f"take {ve} back to {to}? {lost}", yes)
-    request = requests.Restore(ve, checkpoint or 0)
+    request = requests.Restore(ve, checkpoint or 0, force=force)
     cli.report(cli.act(request, f"restoring {ve}", watch))
     print_undo(ve, cli.output)
 

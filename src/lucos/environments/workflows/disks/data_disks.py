@@ -49,7 +49,7 @@ from lucos.environments.records.disk_claims import (
 from lucos.environments.records.ves import amend
 from lucos.environments.waiting.obstacles import check_no_checkpoint, check_still
 from lucos.environments.workflows.disks.origins import store_new_disks, store_origins
-from lucos.environments.workflows.disks.sealing import Sealing, keeps_seals, revertible
+from lucos.environments.workflows.disks.sealing import Sealing, check_undamaged, keeps_seals, revertible
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.terminate import check_ended
 from lucos.model import DataDisk, Outcome, VirtualEnvironment, VmSpec
@@ -334,7 +334,7 @@ async def _revert(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
     image = f"{disk.kept}@{request.version}"
     await mark_busy(ctx, disk.name, "revert")
     try:
-        if not await _revert_in_pool(ctx, disk, image):
+        if not await _revert_in_pool(ctx, disk, image, force=request.force):
             await _check_stored(ctx, disk)
             await store_images(ctx.calls, [image], ctx.progress, ctx.gone)
             await change(ctx.calls, disk.kept, Lineage.without_version)
@@ -346,9 +346,11 @@ async def _revert(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
     return Outcome(disk.name, True)
 
 
-async def _revert_in_pool(ctx: TrackerContext, disk: DataDisk, image: str) -> bool:
+async def _revert_in_pool(ctx: TrackerContext, disk: DataDisk, image: str, *, force: bool) -> bool:
     """The replaced data stays a snapshot, as in the store."""
     seal = min(await find_seals(ctx.calls, [image]), default="")
+    if seal and not force:
+        await check_undamaged(ctx, {disk.kept: seal}, {})
     async with Sealing(ctx, "before a restore", temporary=False) as sealing:
         is_local = seal and sealing.upgraded and await revertible(ctx, {disk.kept: seal}, must_fit=True)
         if not (is_local and await _seal_unused(ctx, disk, sealing)):
