@@ -98,6 +98,7 @@ async def _draft(
     agent, content = context.agent, _content_of(template.file)
     tags = await _tags(context)
     selected = {site: tags[site] for site in template.selector.select(tags)}
+    template.check_sites({*tags, *filter(agent.sites.directory.numbers_of, template.values)})
     waves.divide(request.waves or waves.AT_ONCE, (), selected)
     await asyncio.to_thread(_check_files, template, selected)
     old = await ROLLOUTS.get(agent, template.name)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -21,6 +21,7 @@ from lucos.model.site_selector import SiteSelector
 from lucos.model.vefile import VeFile
 
 _PLACEHOLDER = re.compile(r"\{\{\s*site\.([\w-]+)\s*\}\}")
+_JOINS_LATER = "joins_later"
 _CONTROL = re.compile(r"[\x00-\x1f\x85\u2028\u2029]")
 
 
@@ -85,11 +86,19 @@ class Template:
     def check_keys(self) -> None:
         """A site with a misspelt key would silently get the default. Needs the named files."""
         used = _PLACEHOLDER.findall("\n".join([self._text, *self.file.files.values()]))
-        known = {*used, *self._defaults}
+        known = {*used, *self._defaults, _JOINS_LATER}
         for site, values in self.values.items():
             if key := min(values.keys() - known, default=""):
                 why = f"nothing uses {key} of [site.{site}]{did_you_mean(key, known)}"
                 raise InputError(why, hint="correct or remove it; to keep it, give it a default under [site]")
+
+    def check_sites(self, known: Collection[str]) -> None:
+        """A site with a misspelt name would silently get the defaults."""
+        for site, values in self.values.items():
+            if site not in known and values.get(_JOINS_LATER) is not True:
+                why = f"[site.{site}] names no site{did_you_mean(site, known)}"
+                hint = f"correct or remove it; if {site} has yet to join, add {_JOINS_LATER} = true under it"
+                raise InputError(why, hint=hint)
 
     def render(self, site: str, images: Mapping[str, str]) -> VeFile:
         """The site's file, with other names for some `images`. It has nothing of other sites."""
