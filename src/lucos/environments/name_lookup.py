@@ -250,11 +250,18 @@ def check_placeable(survey: Surveyed, ve: VirtualEnvironment) -> None:
             if node not in nodes and node not in (*survey.silent, *survey.off):
                 raise unknown(f"host (in {rule})", node, nodes)
     check_sites(survey, () if ve.is_part else ve.vms)
-    _check_platforms(ve, [node.platform for node in nodes.values()])
-    largest_mib = max((n.capacity.memory_mib for n in nodes.values()), default=inf)
+    check_hardware(survey, ve)
+
+
+def check_hardware(survey: Surveyed, ve: VirtualEnvironment) -> None:
+    """Raise `Refused` if no host has a VM's LAN, processor, pool, devices or size."""
+    survey = as_awake(survey)
+    nodes = [snapshot.node for snapshot in survey.snapshots.values()]
+    _check_platforms(ve, [node.platform for node in nodes])
+    largest_mib = max((n.capacity.memory_mib for n in nodes), default=inf)
     for vm in ve.vms:
         check_pools(survey, vm)
-        _check_counted(vm, nodes.values())
+        _check_counted(vm, nodes)
         if vm.plain_mib > largest_mib:
             text = (
                 f"{vm.id} asks for {vm.memory_mib} MiB of memory; the largest host has {largest_mib:.0f} MiB"
@@ -283,7 +290,8 @@ def check_pools(survey: Surveyed, vm: VmSpec, running: Instance | None = None) -
     nodes = [snapshot.node for snapshot in survey.snapshots.values()]
     if nodes and not survey.partial and all(node.lacked_pool(vm) for node in nodes):
         hint = "luc pool ls lists the pools, and luc pool add adds one"
-        lacked = sorted({node.lacked_pool(vm) for node in nodes})
+        absent = [f"the pool {it}" for it in vm.pools if all(it not in (node.pools or ()) for node in nodes)]
+        lacked = absent[:1] or sorted({node.lacked_pool(vm) for node in nodes})
         raise Refused(f"{vm.id} asks for {' with '.join(lacked)}, which no host has", hint=hint)
     if running and running.node:
         pool = vm.pool_of()

@@ -61,6 +61,12 @@ def call(tmp_path_factory):
     agent.close()
 
 
+@pytest.mark.parametrize(("pool", "lacked"), [("slow", "slow"), ("bulk", "bulk with the pool fast")])
+def test_a_refusal_names_only_the_pools_that_are_the_cause(call, pool, lacked):
+    with pytest.raises(LucError, match=f"asks for the pool {lacked}, which no host has"):
+        call(requests.Run(file=VeFile(f'{FILE}pool = "{pool}"')))
+
+
 def test_vms_start_and_stay_where_their_pool_is_usable(call):
     with pytest.raises(LucError, match="asks for the pool fats, which no host has"):
         call(requests.Run(file=VeFile(FILE.replace("fast", "fats"))))

@@ -47,7 +47,7 @@ async def check_standby(context: Context, ve: VirtualEnvironment) -> None:
             shared = 'between sites that share a registry, use replica = "other-site"'
             hint = f"name one of: {listed(sites.others)}" if sites.others else shared
             if sites.others and site == sites.name:
-                hint = f"if {ve.name} is in another site, add --site SITE; otherwise {hint}"
+                hint = f"if {ve.name} is in another site, begin with luc --site SITE; otherwise {hint}"
             raise InputError(
                 f"{ve.name} cannot be copied to {site}: it is no other autonomous site", hint=hint
             )

@@ -22,6 +22,7 @@ from lucos.disks.mirrors.transfer import Throttle
 from lucos.environments.records.ves import VES
 from lucos.model.vm.durability import standby_of
 from lucos.sites.copies import holder, images, messages, origin, recovery, transfer
+from lucos.sites.copies.obstacles import Obstacles
 from lucos.sites.copies.records import PROTECTED, SENDER, Protected
 from lucos.sites.copies.renames import protected_ves
 
@@ -45,6 +46,7 @@ class SiteCopies(Controller):
         self._agent, sites = agent, agent.sites
         self._context = origin.own_context(agent)
         self._throttle = Throttle(agent.config.images.standby_mbps * 1e6 / 8)
+        self._obstacles = Obstacles(agent)
         self._expiry_due_s = 0.0
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._failed_s: dict[str, float] = {}
@@ -96,6 +98,7 @@ class SiteCopies(Controller):
         agent, context, failure, recovered = self._agent, self._context, None, {}
         try:
             recovered = await origin.recoveries_in(agent, site)
+            records = await self._obstacles.refreshed(site, records)
         except LucError as error:
             failure = error
         for record in records:

@@ -24,13 +24,14 @@ GRACE_S = 60.0
 
 
 class Lag(NamedTuple):
-    """`lag_s` is None without a copy. `fix` is empty while all is well."""
+    """`lag_s` is None without a copy. `fix` is empty while the copy is current."""
 
     ve: str
     site: str
     lag_s: float | None
     text: str
     fix: str = ""
+    can_start: bool | None = True
 
 
 async def lags_of(agent: AgentContext, ves: Iterable[VirtualEnvironment]) -> list[Lag]:
@@ -70,6 +71,10 @@ def _lag(ve: VirtualEnvironment, records: dict[str, Protected], site_prefix: str
         text += f" ({record.progress})"
     overdue = age_s > 2 * every_s + GRACE_S
     fix = f"check the bandwidth to {site}, or choose a longer period" if overdue else ""
+    if record.obstacle:
+        return Lag(name, site, lag_s, f"{text}, but {site} could not start it: {record.obstacle}", fix, False)
+    if record.obstacle is None and any(vm.lan_names or vm.pools or vm.devices for vm in ve.vms):
+        return Lag(name, site, lag_s, f"{text}, but {site} has not said that it could start it", fix, None)
     return Lag(name, site, lag_s, text, fix)
 
 
@@ -81,10 +86,14 @@ def with_lags(
         return [*rows]
     exposed = {ve.name for ve in ves if kept_volumes(ve) or any(vm.leased for vm in ve.on)}
     exposed -= {lag.ve for lag in lags}
-    faults = [f"{lag.ve}: {lag.text}" for lag in lags if lag.fix or lag.lag_s is None]
+    faults = [
+        f"{lag.ve}: {lag.text}" for lag in lags if lag.fix or lag.lag_s is None or lag.can_start is False
+    ]
     faults += [f"no other site has a copy of {listed(sorted(exposed), 3)}"] if exposed else []
     by_hand = f"needs luc site recover in {listed(sorted({lag.site for lag in lags}), 3)}"
     verdict = Verdict(not faults, faults[0] if faults else by_hand)
+    if not faults and (unchecked := [lag for lag in lags if lag.can_start is None]):
+        verdict = Verdict(None, f"{unchecked[0].ve}: {unchecked[0].text}")
     lag_s = max((lag.lag_s for lag in lags if lag.lag_s is not None), default=None)
     return [replace(row, lag_s=lag_s, site_loss=verdict if len(rows) == 1 else row.site_loss) for row in rows]
 

@@ -61,6 +61,8 @@ class Protected(msgspec.Struct, frozen=True):
     next_name: str = ""
     former_names: tuple[str, ...] = ()
     first_copied_s: float = 0.0
+    obstacle: str | None = None
+    """Why the holder could not start the VE. None until the holder has answered."""
 
     @property
     def name(self) -> str:
