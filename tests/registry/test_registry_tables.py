@@ -33,7 +33,7 @@ operation/ owner-holds platform/ platforms power/bmc/ power/host/ power/leader p
 queue-history/ queue/head
 queue/vjob/ registry rename/ renewal
 rollouts/evidence/ rollouts/file/ rollouts/lease rollouts/report/ rollouts/sightings/
-shared/copy shared/horizon/ shared/lease sign-on/
+shared/copy shared/endorsed shared/horizon/ shared/lease sign-on/
 sites/cell/
 sites/confirmed/ sites/directory sites/exchanger
     sites/fenced
@@ -57,7 +57,7 @@ FATES = {
     (False, False): "claimed/ network/spanning/ split/host/",
     (True, False): """backup/luc invitation/ move/ network/last network/sites operation/ owner-holds platforms
         power/leader queue-history/ queue/head queue/vjob/ registry rename/ renewal shared/lease
-        shared/horizon/ sign-on/ sites/verdicts/
+        shared/endorsed shared/horizon/ sign-on/ sites/verdicts/
         sites/confirmed/ sites/directory sites/exchanger
     sites/fenced
     sites/left-spans sites/lost-part/

@@ -3,11 +3,14 @@
 import re
 
 import pytest
+from msgspec.structs import replace
 from test_commands_from_afar import invitations  # noqa: F401
 from test_site_recovery import DISK, story  # noqa: F401
 from test_spanning_ves import anna  # noqa: F401
 
 from lucos.api import requests
+from lucos.api.auth.sessions import salt_of
+from lucos.api.passwords import signing_seed, verifiers
 from lucos.api.requests import VeFile
 from lucos.api.web import Role
 from lucos.common.errors import Refused
@@ -16,6 +19,7 @@ from lucos.environments.addresses.ve_networks import LAST_NUMBER
 from lucos.environments.backups.records import SCHEDULES, Schedule, TagSchedule
 from lucos.environments.records.standbys import STANDBYS
 from lucos.hosts.lans.records import LANS, Lan
+from lucos.model import Platform
 from lucos.networks.settings import NETWORK_SETTINGS
 from lucos.volumes.records import VOLUMES
 from support.cells import cells
@@ -212,11 +216,79 @@ def test_the_old_server_is_fenced_after_a_token_rotation_but_not_without_a_signa
         office.luc("token rm sites-admin")
         office.luc("site replace lyon --yes --no-wait")
     with monkeypatch.context() as withheld:
-        withheld.setattr("lucos.sites.replacement.fence.is_grant", lambda _: False)
+        withheld.setattr("lucos.sites.shared.endorsements.is_grant", lambda _: False)
         assert old_server_asks() == "running"
     assert old_server_asks() == "stopped"
     office.luc("start kiosk", at="lyon")
     assert old_server_asks() == "running"
+
+
+def log_in_with_new_password(office, password):
+    password_hash, key = verifiers(password)
+    office.cells.paris.call(requests.SetPassword("ben", password_hash, key))
+    office.cells.paris.call(
+        requests.SiteLogin(name="ben", seed=signing_seed(password, salt_of(password_hash)))
+    )
+    return salt_of(password_hash)
+
+
+@pytest.mark.parametrize(
+    ("commands", "controller"),
+    [
+        (["site replace lyon --yes --no-wait"], "site-replacement"),
+        (["site rm lyon --yes", "site recover lyon --yes"], "site-verdicts"),
+    ],
+)
+def test_a_password_that_is_newer_than_the_loss_fences_the_old_server(office, commands, controller):
+    protect(office)
+    with office.cells.lyon_cut():
+        office.luc("user add ben --role admin")
+        salts = [log_in_with_new_password(office, it) for it in ("the first password", "the second password")]
+        office.luc("token rm sites-admin")
+        for command in commands:
+            office.luc(command)
+    office.run(office.net.exchange("lyon"))
+    office.run(office.net["lyon"].site_controllers[controller].step())
+    assert office.states("lyon") == {"shop.db": "stopped"}
+    told = office.run(office.net["lyon"].sites.call("paris", "shared.endorsements", (0, "", 0, ""), list))
+    assert [salt for salt in salts if salt in str(told)] == []
+
+
+def set_lans(office, site, *lans):
+    cluster = office.net[site].luc
+    cluster._host = replace(cluster._host, platform=Platform(lans=lans))
+    for name in cluster.names:
+        cluster.simulation.nodes[name].crash()
+        cluster.simulation.nodes[name].start()
+    cluster.simulation.run(cluster.simulation.now_s + 30)
+
+
+def test_a_shop_survives_its_loss_only_while_the_standby_site_has_its_lan(office, monkeypatch):
+    def verdict():
+        office.period("lyon", "paris")
+        return next(it.site_loss for it in office.cells.lyon.call(requests.SiteLs()) if it.name == "lyon")
+
+    monkeypatch.setattr("lucos.sites.copies.obstacles.AGE_S", 0.0)
+    set_lans(office, "lyon", "tills")
+    file = office.file(TO_PARIS, 'lan = "tills"')
+    office.luc(f"--site lyon run {file}")
+    with monkeypatch.context() as release_0_4_0:
+        release_0_4_0.delitem(office.net["paris"].sites._handlers, "standby.obstacles")
+        assert verdict().survives is None
+    assert verdict().survives is False
+    assert "paris could not start it: shop.db asks for the LAN tills" in office.luc("info lyon/shop")
+    assert "the LAN tills" in recover(office, fails=True)
+    set_lans(office, "paris", "tills")
+    assert verdict().survives
+    set_lans(office, "paris")
+    assert "the LAN tills" in verdict().why
+
+
+def test_planning_a_shops_file_at_the_head_office_suggests_the_site_option(office):
+    office.luc(f"--site lyon run {office.file('', '')}")
+    file = office.file(TO_PARIS, "")
+    assert "luc --site SITE" in office.luc(f"plan {file}", fails=True)
+    office.luc(f"--site lyon plan {file}")
 
 
 @pytest.fixture

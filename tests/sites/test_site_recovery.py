@@ -360,6 +360,18 @@ def test_a_token_that_lived_only_during_the_cut_has_recovered(story):
     assert story.states("paris") == {"shop.db": "stopped"}
 
 
+def test_a_removed_site_boots_nothing_that_a_newer_token_has_recovered(story, monkeypatch):
+    story.luc(f"run {story.file()}")
+    story.period()
+    with story.cells.lyon_cut(exchange=False):
+        story.luc("site promote --yes", at="lyon")
+        rotate(story, "lyon", "sites-admin", "second")
+        story.luc("site rm paris --yes", at="lyon")
+        story.luc("site recover paris --yes", at="lyon")
+    assert not story.power_cycle(monkeypatch)()
+    assert "recovered in lyon, and stopped here" in story.luc("info shop")
+
+
 def test_a_revoked_token_signs_no_new_recovery(story):
     story.luc(f"run {story.file()}")
     story.period()

@@ -52,7 +52,7 @@ from lucos.sites.copies.records import FETCHER, OFFERS, PINNED, PROTECTED, PULLS
 from lucos.sites.names.memory import PLACES
 from lucos.sites.replacement.fence import FENCED
 from lucos.sites.rollouts.records import EVIDENCE, ROLLOUT_FILES, ROLLOUT_LEASE, ROLLOUT_REPORTS, SIGHTINGS
-from lucos.sites.shared.horizon import HORIZONS
+from lucos.sites.shared.horizon import ENDORSED, HORIZONS
 from lucos.sites.shared.store import SHARED_COPY, SHARED_LEASE
 from lucos.sites.spans.records import LOSSES
 from lucos.sites.split.record import REPORTS, SPLIT

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 from types import NoneType
 from typing import Annotated
 
@@ -33,7 +34,7 @@ from lucos.sites.copies import holder, origin
 from lucos.sites.copies.records import PROTECTED, RECOVERIES, Protected, Recovery
 from lucos.sites.copies.renames import protected_ves
 from lucos.sites.liveness import serve_probes
-from lucos.sites.shared import horizon, replication
+from lucos.sites.shared import endorsements, horizon, replication
 from lucos.sites.shared.log import START, Position, size_bytes
 from lucos.sites.shared.store import CopyCache, require_copy
 from lucos.sites.spans import lost_parts
@@ -113,7 +114,8 @@ class Verdicts(Controller):
         serve_probes(agent)
         agent.sites.answer(SERVICE, News, self._answer)
         agent.sites.answer(FOR_REMOVED, NoneType, self._answer_removed)
-        agent.sites.open_to_removed.add(FOR_REMOVED)
+        agent.sites.answer(endorsements.SERVICE, Position, partial(endorsements.endorsements_since, agent))
+        agent.sites.open_to_removed |= {FOR_REMOVED, endorsements.SERVICE}
         agent.sites.answer(lost_parts.SERVICE, SignedLoss, lambda *sent: lost_parts.stop_part(agent, *sent))
 
     @property
@@ -129,9 +131,10 @@ class Verdicts(Controller):
         for outage in await OUTAGES.values(agent):
             if outage.error.endswith(UNKNOWN_THERE):
                 with suppress(LucError):
-                    await self._take(
-                        outage.cell, await agent.sites.call(outage.cell, FOR_REMOVED, None, News)
-                    )
+                    news = await agent.sites.call(outage.cell, FOR_REMOVED, None, News)
+                    if news.verdicts:
+                        await endorsements.learn_keys(agent, outage.cell)
+                    await self._take(outage.cell, news)
 
     async def exchange(self, cell: str) -> Position:
         """Returns the head of the cell's settings, which saves a call."""

@@ -14,6 +14,7 @@ from lucos.model import VirtualEnvironment
 from lucos.sites.copies import origin
 from lucos.sites.copies.records import Protected, Recovery
 from lucos.sites.copies.renames import protected_ves
+from lucos.sites.shared.endorsements import learn_keys
 
 PERIOD_S, IDLE_S = 5.0, 3600.0
 UNKNOWN_SIGNER_S = 120.0
@@ -65,6 +66,8 @@ class BootGate(Controller):
             self._recoveries[site] = await origin.recoveries_in(self._agent, site)
         except LucError:  # a site that is cut off boots
             return site not in self._agent.sites.cells
+        if self._recoveries[site]:
+            await learn_keys(self._agent, site)
         return True
 
     async def _judge(self, record: Protected, recovery: Recovery) -> str:

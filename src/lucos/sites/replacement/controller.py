@@ -20,7 +20,6 @@ from lucos.control.federation.summary import OUTAGES
 from lucos.sites.copies import profile, transfer
 from lucos.sites.copies.profile import PROFILE_BYTES_MAX, PROFILES, Profile
 from lucos.sites.replacement import fence, takeover
-from lucos.sites.shared.log import Position
 
 PROFILE_AGE_S = 30.0
 
@@ -38,7 +37,7 @@ class SiteReplacement(Controller):
         sites.answer(takeover.DESCRIBE, takeover.Fetch, partial(takeover.describe, agent))
         transfer.serve(sites, takeover.FETCH, takeover.Fetch, partial(takeover.send, agent))
         sites.answer(profile.SERVICE, NoneType, partial(profile.own_profile, agent))
-        sites.answer(fence.SERVICE, Position, partial(fence.notice_for, agent))
+        sites.answer(fence.SERVICE, NoneType, partial(fence.notice_for, agent))
         sites.open_to_removed.add(fence.SERVICE)
         sites.on_contact.append(self._keep_profile)
 

@@ -38,6 +38,22 @@ HORIZONS = Table("shared/horizon/", Horizon)
 """By `record_of` the cell."""
 
 
+class Endorsed(msgspec.Struct, frozen=True):
+    """The admins' keys that are newer than the settings `head`: see `endorsements`."""
+
+    head: Position
+    keys: frozenset[bytes]
+
+
+ENDORSED = Table("shared/endorsed", Endorsed)
+
+
+async def endorsed_keys(agent: AgentComponents, log: Log) -> frozenset[bytes]:
+    """Empty after a change of the settings, which may have revoked a key."""
+    endorsed = await ENDORSED.get(agent)
+    return endorsed.keys if endorsed and endorsed.head == log.head else frozenset()
+
+
 def record_of(cell: str) -> str:
     """Terminated, as the registry reads by prefix."""
     return f"{cell}/"
@@ -80,7 +96,8 @@ async def check_verdict(
     horizon = await HORIZONS.get(agent, record_of(issuer)) if issuer in agent.sites.others else _current(log)
     horizon = horizon or Horizon(0.0, START, frozenset(admin_keys(access_in(log.base), time_s)))
     at_s = max(time_s, horizon.time_s - BACKDATED_MAX_S)
-    if not any(proof.matches(key, purpose, payload) for key in keys_since(horizon, log, at_s)):
+    keys = keys_since(horizon, log, at_s) | await endorsed_keys(agent, log)
+    if not any(proof.matches(key, purpose, payload) for key in keys):
         raise Unauthenticated(f"its credential is unknown, no admin's, or was already revoked in {issuer}")
     if proof.delegation and not at_s < proof.delegation.expires_s:
         raise Unauthenticated("its session had ended")

@@ -54,7 +54,7 @@ START = Position(0, "", 0, "")
 """Before all changes."""
 
 
-class Change(msgspec.Struct, frozen=True):
+class Change(msgspec.Struct, frozen=True, omit_defaults=True):
     """`parent` is the id of the previous change. `result` is the digest of all entries after the edits."""
 
     number: int
@@ -64,6 +64,8 @@ class Change(msgspec.Struct, frozen=True):
     result: str
     time_s: float
     text: Annotated[str, Meta(max_length=TEXT_MAX)]
+    endorsement: object = None
+    """See `endorsements`. Untyped, as a cell with release 0.4.0 orders and relays any value."""
 
 
 class Signed(msgspec.Struct, frozen=True, dict=True):
@@ -125,13 +127,23 @@ class Log(msgspec.Struct, frozen=True, dict=True):
         grants = _latest((*self.grants, *filter(is_grant, dropped)), GRANTS_BYTES_MAX)
         return Log(Log(self.base, dropped).entries, kept, grants)
 
-    def propose(self, after: Entries, text: str, signer: Signer, now_s: float, promote: str = "") -> Signed:
+    def propose(
+        self,
+        after: Entries,
+        text: str,
+        signer: Signer,
+        now_s: float,
+        promote: str = "",
+        endorsement: object = None,
+    ) -> Signed:
         """Sign the next change. With `promote`, the change makes that cell the primary."""
         head, terms = self.head, self.changes[-1].change.terms
         if promote:
             terms = (*terms, Term(head.epoch + 1, promote, head.number + 1))[-TERMS_MAX:]
         edits = edits_between(self.entries, after)
-        change = Change(head.number + 1, head.id, terms, edits, digest_of(after), now_s, text[:TEXT_MAX])
+        change = Change(
+            head.number + 1, head.id, terms, edits, digest_of(after), now_s, text[:TEXT_MAX], endorsement
+        )
         payload = msgspec.json.encode(change)
         return Signed(payload.decode(), signer.sign(PURPOSE, payload))
 

@@ -21,6 +21,7 @@ from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.registry.client import retry_conflicts
 from lucos.sites.shared import horizon, replica
+from lucos.sites.shared.endorsements import endorse
 from lucos.sites.shared.entries import RULES, removed_cells_in
 from lucos.sites.shared.log import START, Entries, Position, Signed
 from lucos.sites.shared.projection import project
@@ -202,7 +203,9 @@ async def submit(
     for tries in range(TRIES_MAX):
         copy = await _in_sync_with_primary(agent)
         primary = copy.log.head.primary
-        signed = copy.log.propose(edit(copy.log.entries), text, signer, unix_s())
+        after = edit(copy.log.entries)
+        endorsement = endorse(copy.log, after, signer, unix_s())
+        signed = copy.log.propose(after, text, signer, unix_s(), endorsement=endorsement)
         replica.order(copy, signed, primary, unix_s())
         if await _send(agent, primary, signed):
             return await announce(agent, signed)
