@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import logging
 import os
 import signal
 import sys
 import threading
-from contextlib import suppress
 from logging.handlers import RotatingFileHandler
 
 import msgspec
@@ -24,7 +22,6 @@ from lucos.control.config import AgentConfig
 # The agent's supervisor kills it 15 s after asking it to stop.
 STOPPING_S = 12.0
 LOG_BYTES_MAX = 32 << 20
-_M_ARENA_MAX = -8
 
 
 class _JsonLines(logging.Formatter):
@@ -99,16 +96,9 @@ def _stop_in_time(code: int) -> threading.Timer:
     return timer
 
 
-def _share_memory_arenas() -> None:
-    # One malloc arena for all of gRPC's and libvirt's threads: by default glibc keeps one for each.
-    with suppress(OSError, AttributeError):
-        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
-
-
 def run(config: AgentConfig) -> None:
     """Run the agent until SIGTERM or SIGINT; raises classes of lucos.common.errors when it cannot."""
     set_up_process()
-    _share_memory_arenas()
     start_heap_trimming()
     _set_up_logs(config.agent.log)
     try:

@@ -10,6 +10,7 @@ from pathlib import Path
 from threading import Thread
 
 TRIM_S = 60.0
+_M_ARENA_MAX = -8
 _MADV_COLLAPSE = 25
 _HUGE = 2**21
 
@@ -32,16 +33,20 @@ def use_huge_pages() -> None:
 
 
 def start_heap_trimming() -> None:
-    """Return freed memory to the system every `TRIM_S`. By itself, glibc returns only the end of a heap."""
+    """Return freed memory to the system every `TRIM_S`. Call this before any thread starts.
+
+    All threads then share one malloc arena, because glibc keeps megabytes at the end of each further one.
+    """
+    libc = ctypes.CDLL(None)
 
     def trim() -> None:
-        with suppress(AttributeError):  # another C library
-            malloc_trim = ctypes.CDLL(None).malloc_trim
-            while True:
-                time.sleep(TRIM_S)
-                malloc_trim(ctypes.c_size_t(0))
+        while True:
+            time.sleep(TRIM_S)
+            libc.malloc_trim(ctypes.c_size_t(0))
 
-    Thread(target=trim, name="trim", daemon=True).start()
+    if hasattr(libc, "malloc_trim"):
+        libc.mallopt(_M_ARENA_MAX, 1)
+        Thread(target=trim, name="trim", daemon=True).start()
 
 
 def peak_rss_mb() -> float | None:

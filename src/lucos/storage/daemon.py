@@ -314,6 +314,6 @@ def main() -> None:
     _begin_log()
     set_up_process()
     with closing(ForkServer()) as forks:
-        ended = termination_event()
         start_heap_trimming()
+        ended = termination_event()
         serve(read_settings(sys.argv[1]), ended, int(os.environ.pop(PREDECESSOR, 0)), forks)
