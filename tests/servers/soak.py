@@ -1,6 +1,6 @@
 """Hours of operations and faults in three sites, one behind NAT: `make test SUITE=soak`.
 
-1. Two guests write throughout: a replicated one, and one with a standby copy in another site.
+1. Two guests write beside all histories: books has a replica, and till a standby copy in another site.
 2. Histories follow each other. Each ends by reading its data back, and deleting what it has made.
 3. After ten minutes the sites rest, and their use of resources becomes the baseline.
 4. From then on, faults also kill processes, but only on two hosts. Any other restart fails the run.
@@ -29,7 +29,7 @@ from lucos.common.errors import LucError
 from lucos.simulator.invariants.cluster import InvariantViolated
 from servers import write_guest_disk
 from support.history.federated import STEPS, FederatedHistory
-from support.history.stock_servers import VMS, prepare_site
+from support.history.stock_servers import HANG_S, VMS, prepare_site
 from support.stock_debian import newest_package, with_package
 
 WARM_UP_S = 600.0
@@ -50,7 +50,6 @@ def set_up(luc: LoadedServers) -> None:
         log_in(luc, host)
     for hosts in SITES.values():
         prepare_site(luc, hosts[0])
-    luc.luc("h1", "run", luc.describe("books", "h1 h2", more=WRITES + 'restart = "on-failure"'))
     luc.run("till", on="h5", more=WRITES + 'standby = "every 1 min to depot"')
 
 
@@ -74,20 +73,31 @@ class Soak:
 
     def run(self, duration_s: float) -> None:
         started, warm_up_s = self._invocations(), min(WARM_UP_S, duration_s / 2)
-        self._backend({}, 0.0).clear()
-        self._run_histories(warm_up_s, CUTS)
-        baseline = self._series["baseline"] = self._rest()
+        baseline = self._series["baseline"] = self._phase(warm_up_s, CUTS)
         print(table(baseline, self._series), flush=True)
         try:
-            self._run_histories(duration_s - warm_up_s, CUTS | CRASHES)
-            self._series["end"] = self._rest()
+            self._series["end"] = self._phase(duration_s - warm_up_s, CUTS | CRASHES)
         finally:
             print(table(baseline, self._series), flush=True)
         self.findings += leaks(baseline, self._series["end"])
         self.findings += (
             f"{it} has restarted" for it, now in self._invocations().items() if now != started[it]
         )
-        self._read_back()
+        self._read_back("till.db")
+
+    def _phase(self, duration_s: float, faults: Faults) -> Sample:
+        """Histories, then a rest. That is without books, whose replica may be on any host by then."""
+        luc, idle = self._luc, self._backend({}, 0.0)
+        luc.run("books", more=WRITES + 'restart = "on-failure"')
+        idle.clear()
+        self._run_histories(duration_s, faults)
+        self._read_back("books.db")
+        luc.sh("h1", "luc rm books --yes; luc disk purge --yes")
+        del luc.observer.ledger.sessions["books.db"]
+        luc.luc("h5", "pause till")  # or the samples would depend on the progress of its standby copy
+        sample = self._rest()
+        luc.luc("h5", "resume till")
+        return sample
 
     def _backend(self, faults: Faults, until_s: float, seed: int = 0) -> SitesBackend:
         return SitesBackend(seed, self._luc, self.counts, faults, until_s)
@@ -113,9 +123,6 @@ class Soak:
         return {key: parts for it in self._luc.machines.values() for key, parts in measure(it).items()}
 
     def _rest(self) -> Sample:
-        """The residents pause, or the samples would depend on the phase of their copies."""
-        for vm, host in RESIDENTS.items():
-            self._luc.luc(host, "pause", vm)
         for _ in range(2):
             for hosts in SITES.values():
                 self._luc.luc(hosts[0], "image gc")
@@ -124,25 +131,21 @@ class Soak:
         for _ in range(SAMPLES):
             samples.append(self._sample())
             time.sleep(SAMPLE_GAP_S)
-        for vm, host in RESIDENTS.items():
-            self._luc.luc(host, "resume", vm)
         return lowest(samples)
 
     def _invocations(self) -> dict[str, str]:
         spared = (it for it in self._luc.machines.values() if it.name not in CRASHING)
         return {f"{name} on {it.name}": now for it in spared for name, now in invocations(it).items()}
 
-    def _read_back(self) -> None:
+    def _read_back(self, vm: str) -> None:
         """A guest reads all its blocks when it boots."""
-        for vm, host in RESIDENTS.items():
-            self._luc.sh(host, f"luc stop {vm}; luc start {vm}")
-        backend = self._backend({}, 0.0)
-        backend.settle()
-        backend.check_residents()
-        for vm in RESIDENTS:
-            sessions = self._luc.observer.ledger.sessions[vm]
-            self.counts[f"blocks that {vm} has read back"] = max(sessions[-1].found.values())
-            self.counts[f"boots of {vm}"] = len(sessions)
+        sessions = self._luc.observer.ledger.sessions[vm]
+        boots = len(sessions)
+        self._luc.sh(RESIDENTS[vm], f"luc stop {vm}; luc start {vm}")
+        self._luc.wait(lambda: len(sessions) > boots, f"the blocks of {vm}", timeout_s=HANG_S)
+        self._backend({}, 0.0).check_residents()
+        self.counts[f"blocks that {vm} has read back"] += max(sessions[-1].found.values())
+        self.counts[f"restarts of {vm} by faults"] += boots - 1
 
 
 def main() -> None:

@@ -14,6 +14,7 @@ from typing import Any
 
 from campaign import ServersGround
 from machines import NETWORK
+from routers import LINE_MBIT
 from soak_usage import read_records
 
 from lucos.api import requests
@@ -35,15 +36,14 @@ from support.history.exclusions import NOT_IN_SITES
 from support.history.model import STOPPED, State, Vm
 from support.history.observation import add_to_layout, as_one_cluster, recorded_state, values_of
 from support.history.refusals import Refusal
-from support.history.scale import MEMORY_MIN_MIB, Scale
 from support.history.site_draws import Layout, names_in
-from support.history.stock_servers import ServersBackend, delete_remains
+from support.history.stock_servers import SCALE, ServersBackend, delete_remains
 
 SITES = {"hq": ("h1", "h2", "h3"), "depot": ("h4",), "shop": ("h5",)}
 CRASHING = ("h2", "h3")
 """Faults end processes only on these hosts, so the others keep whatever they leak."""
 RESIDENTS = {"books.db": "h2", "till.db": "h5"}
-"""These VMs write throughout, and no history draws them. Between two histories they are on these hosts."""
+"""These VMs keep writing, and no history draws them. Between two histories they are on these hosts."""
 HEALTHY_STEPS, FAULT_SHARE, FAULT_LENGTHS_S = 6, 0.5, (2.0, 15.0, 45.0)
 
 DISKS_KILLED, SITE_CUT, NEW_ADDRESS, NAT_RESET = "disks-killed", "site-cut", "new-address", "nat-reset"
@@ -59,7 +59,7 @@ Faults = dict[str, tuple[str, ...]]
 class SitesBackend(ServersBackend):
     """The model is compared until the first fault, and the data always. `until_s` is monotonic time."""
 
-    scale, unsupported, sites = Scale(20, MEMORY_MIN_MIB, 1, 2, ("blocks",)), NOT_IN_SITES, (*SITES,)
+    scale, unsupported, sites = SCALE._replace(link_mbit=LINE_MBIT, data_mib=2), NOT_IN_SITES, (*SITES,)
 
     def __init__(
         self, seed: int, servers: Servers, counts: Counter[str], faults: Faults, until_s: float

@@ -26,6 +26,8 @@ from lucos.common.errors import Unreachable
 from lucos.control import event_log, journal
 from lucos.environments.backups.former_names import FORMER_NAMES, FORMER_NAMES_MAX
 from lucos.environments.backups.inheritance import HERITAGES, HERITAGES_MAX
+from lucos.volumes.records import VOLUMES
+from support.history.stock_servers import VMS
 
 GROWTH_MAX = 0.10
 SERVICES = ("luc-agent", "luc-disks", "luc-registry", "libvirtd")
@@ -43,6 +45,7 @@ BOUNDS = {
     "operation records": journal.KEPT_MAX + 8 * journal.PRUNE_EVERY,
     "rename records": FORMER_NAMES_MAX,
     "backup ancestry records": HERITAGES_MAX,
+    "tombstones": len(VMS) + 1,  # one for each name of a VM that has left the site
     "etcd's log KiB": 7 * 64_000,  # five segments, one that awaits its purge, and the next
     "etcd's database KiB": SPARE_BYTES_MAX >> 10,  # it has up to two hours of revisions
     "luc-registry memory KiB": 192 << 10,  # their index, and the last 10,000 writes
@@ -112,7 +115,9 @@ def _add_process(usage: Usage, service: str, process: Path) -> None:
 
 def _add_registry(usage: Usage, machine: Machine) -> None:
     for key, found in _read_etcd(machine, "luc/").items():
-        if not (key.startswith(RECEIPT) and found.lease):  # etcd deletes those after a minute
+        if key.startswith(RECORD + VOLUMES.prefix) and b'"given":true' in found.value:
+            usage["tombstones"][key] += 1
+        elif not (key.startswith(RECEIPT) and found.lease):  # etcd deletes those after a minute
             usage[_log_of(key) or "registry keys"][key] += 1
 
 

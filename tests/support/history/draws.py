@@ -180,7 +180,7 @@ class Draw:
     def _vm_table(self, ve: str, name: str) -> str:
         scale, had = self.scale, self.state.vms.get(f"{ve}.{name}")
         memory_mib = max(scale.memory_mib // self.pick((1, 1, 4)), MEMORY_MIN_MIB)
-        text = f'[[vm]]\nname = "{name}"\ncpu = 2\nmemory_mib = {memory_mib}\n'
+        text = f'[[vm]]\nname = "{name}"\ncpu = {scale.cpus}\nmemory_mib = {memory_mib}\n'
         text += f'disk_gib = {had.disk_gib if had else scale.disk_gib}\nworkload = "{scale.workloads[0]}"\n'
         return text + (f'lan = "{LAN}"\n' if self.chance(0.3) else "")
 

@@ -20,6 +20,7 @@ class Scale(NamedTuple):
     disk_gib: int
     data_mib: int
     workloads: tuple[str, ...] = ("idle", "cpu:90")
+    cpus: int = 2
 
     @property
     def link_mibps(self) -> float:

@@ -30,7 +30,8 @@ if TYPE_CHECKING:
     from servers import Servers
 
 VMS = sorted({f"{ve}.{vm}" for ve in (*VES, COPY) for vm in "xy"})
-SCALE = Scale(10, MEMORY_MIN_MIB, 1, 24, ("blocks",))
+SCALE = Scale(10, MEMORY_MIN_MIB, 1, 24, ("blocks",), cpus=1)
+"""QEMU 10.0 has aborted in `msix_table_mmio_write` while it booted a guest with two emulated CPUs."""
 OUTAGE_S, OUTAGE_SHARE = 30.0, 0.3
 HANG_S = 1800.0
 
