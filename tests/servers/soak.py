@@ -26,6 +26,7 @@ from transfers.loaded_servers import LoadedServers
 
 from lucos.api import requests
 from lucos.common.errors import LucError
+from lucos.networks.encryption import RETIRED_S
 from lucos.simulator.invariants.cluster import InvariantViolated
 from servers import write_guest_disk
 from support.history.federated import STEPS, FederatedHistory
@@ -33,7 +34,7 @@ from support.history.stock_servers import HANG_S, VMS, prepare_site
 from support.stock_debian import newest_package, with_package
 
 WARM_UP_S = 600.0
-REST_S = 270.0  # a deleted replica goes after up to four sweeps
+REST_S = RETIRED_S + 60.0  # an unused tunnel between sites stays longest
 SAMPLES, SAMPLE_GAP_S = 6, 11.0
 WRITES = 'workload = "tick+blocks"\n[reliability]\n'
 
