@@ -93,7 +93,13 @@ def test_pip_installs_the_web_ui_from_git_without_npm(tmp_path: Path) -> None:
         "--target",
         tmp_path / "site",
     ]
-    subprocess.run([*install, f"git+{ROOT.as_uri()}"], env=os.environ | {"PATH": str(tools)}, check=True)
+    # pip's partial clone of a shallow checkout would fetch missing objects without end.
+    (source := tmp_path / "source").mkdir()
+    commit = "git init -q; git add -Af; git -c user.name=test -c user.email=test@example.org commit -qm all"
+    subprocess.run(
+        ["sh", "-ec", f'git -C "$0" archive HEAD | tar -x; {commit}', ROOT], cwd=source, check=True
+    )
+    subprocess.run([*install, f"git+{source.as_uri()}"], env=os.environ | {"PATH": str(tools)}, check=True)
     static = tmp_path / "site/lucos/web/static"
     own = [path for path in static.rglob("*.js") if not path.is_relative_to(static / "vendor")]
     used = {
