@@ -88,7 +88,8 @@ def test_a_missing_agent_is_named_at_the_login_prompt(lab: GuestLab, mini: Path,
     run(["mcopy", "-o", "-i", str(disk), f"{tmp_path}/syslinux.cfg", "::"])
     done = lab.attempt("deploy", "--watch", describe(lab, disk, "count = 2", 'start = "clone"'))
     print(said := done.stdout + done.stderr)
-    assert said.count("has booted, and runs no qemu-guest-agent") == 1
+    (notice,) = (line for line in said.splitlines() if "fleet.agentless" in line)
+    assert "has booted, and runs no qemu-guest-agent" in notice
     assert (done.returncode, "agent = false" in said) == (6, True)
 
 
