@@ -12,10 +12,12 @@ from threading import Event, Thread
 import pytest
 
 from lucos.actors.disks import ImageTask, Verb
+from lucos.common.atomic_files import rename_durably
 from lucos.common.errors import LucError, Refused
 from lucos.disks.guest import folders
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.inventory import Inventory
+from lucos.disks.mirrors.local import chain
 from lucos.disks.pools import folder_copy, table, watchdog
 from lucos.disks.pools.folder_copy import FolderCopy
 from lucos.disks.pools.table import PoolChange
@@ -91,6 +93,15 @@ def cluster(tmp_path, monkeypatch):
 
 def listed(host):
     return {disk.disk: disk for disk in Inventory(host.disks_dir, host.disks, host.blobs).list()[0]}
+
+
+def fill_up(drive):
+    with (drive.path / "filler").open("ab", buffering=0) as file:
+        for size_bytes in (1 << 20, 4096, 4096, 1024):
+            with suppress(OSError):
+                while file.write(bytes(size_bytes)):
+                    pass
+            os.fsync(file.fileno())
 
 
 def copies(host):
@@ -326,18 +337,26 @@ def test_deleted_checkpoints_free_a_full_drive(cluster, stopped):
     cluster.disk.flush()
     if stopped:
         host.disks.shut("d")
-    with (host.drive.path / "filler").open("wb", buffering=0) as file:
-        for size_bytes in (1 << 20, 4096, 4096):
-            with suppress(OSError):
-                while file.write(bytes(size_bytes)):
-                    pass
-            os.fsync(file.fileno())
+    fill_up(host.drive)
     for seal in seals:
         host.seals.release("d", seal)
     if stopped:
         host.disks.drop("d")
     wait_until(lambda: os.statvfs(host.drive.path).f_bfree * 4096 >= SIZE, 30.0, "free space")
     assert stopped or read(cluster.disk) == cluster.content
+
+
+def test_the_layer_record_changes_while_another_writer_takes_every_free_block(tmp_path, monkeypatch):
+    def rename(path, to):
+        rename_durably(path, to)
+        fill_up(drive)
+
+    monkeypatch.setattr(chain, "rename_durably", rename)
+    with closing(Drive(tmp_path / "mnt")) as drive:
+        for number in (1, 1000, 2, 3):
+            chain.write_chain(drive.path, record := chain.Chain(last_number=number))
+            assert chain.read_chain(drive.path) == record
+            fill_up(drive)
 
 
 @pytest.mark.slow

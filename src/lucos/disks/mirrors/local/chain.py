@@ -152,11 +152,17 @@ def write_chain(folder: Path, chain: Chain) -> None:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not spare.exists():
             raise
         with spare.open("r+b") as file:
-            file.write(content)
-            file.truncate()
+            file.write(content.ljust(os.fstat(file.fileno()).st_size))
+            file.flush()
             os.fdatasync(file.fileno())
             sync_size(file.fileno())
+        # The old record becomes the next spare, as any other writer could take its blocks once they are free.
+        old = folder / f"{CHAIN}.tmp"
+        with suppress(OSError):
+            old.hardlink_to(folder / CHAIN)
         rename_durably(spare, folder / CHAIN)
+        with suppress(OSError):
+            old.rename(spare)
     with suppress(OSError), spare.open("ab") as file:
         file.write(b" " * (len(content) + _SPARE_EXTRA_BYTES - file.tell()))
 
