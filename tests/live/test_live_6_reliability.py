@@ -26,7 +26,7 @@ from lucos.lab import (
     start_agent,
     stop_agent,
 )
-from lucos.lab.campaign.observer import Observer
+from lucos.lab.campaign.observer import Observer, Stamp
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.lab.record import read_record
 from lucos.resources.leases import LeaseSettings
@@ -81,9 +81,8 @@ def kept(luc_of_three: LiveLuc, tmp_path_factory: pytest.TempPathFactory) -> Ite
         luc.luc("rm", "kept", "--yes")
 
 
-def another_life(observer: Observer, vm: str) -> None:
-    """Wait until the VM counts again after another boot."""
-    before = observer.last(vm)
+def another_life(observer: Observer, vm: str, before: Stamp | None) -> None:
+    """Wait until the VM counts after another boot. `before` is a tick from before the fault."""
     assert before
     wait_until(lambda: (last := observer.last(vm)) and last.boot != before.boot, PATIENCE_S, f"{vm} again")  # type: ignore
 
@@ -105,8 +104,9 @@ def asked_elsewhere(luc: LiveLuc, host: str) -> str:
 def test_a_vm_whose_process_dies_is_started_again(luc: LiveLuc, kept: Observer) -> None:
     one = read_record(luc.name).host(rows(luc, "h1")["kept.vm1"].node)
     pid = int((one.run_dir / "libvirt/qemu/kept.vm1.pid").read_text())
+    before = kept.last("kept.vm1")
     cgroups.signal_process(one.cgroup("guests"), pid, signal.SIGKILL)
-    another_life(kept, "kept.vm1")
+    another_life(kept, "kept.vm1", before)
 
 
 @pytest.mark.slow
@@ -185,9 +185,10 @@ def test_a_whole_ve_sleeps_and_goes_on_where_it_was(luc: LiveLuc, kept: Observer
 def test_vms_of_a_host_that_is_cut_off_freeze_and_run_elsewhere(luc: LiveLuc, kept: Observer) -> None:
     home = rows(luc, "h1")["kept.vm2"].node
     pid = int((read_record(luc.name).host(home).run_dir / "libvirt/qemu/kept.vm2.pid").read_text())
+    before = kept.last("kept.vm2")
     lab_cut(luc.name, [home])
     wait_until(lambda: is_frozen(pid), PATIENCE_S, "freezing what runs there")
-    another_life(kept, "kept.vm2")
+    another_life(kept, "kept.vm2", before)
     assert rows(luc, asked_elsewhere(luc, home))["kept.vm2"].node != home
     lab_heal(luc.name)
     wait_until(lambda: not Path(f"/proc/{pid}").exists(), PATIENCE_S, "the end of the VM that was taken over")
@@ -261,7 +262,7 @@ def test_vms_of_a_dead_host_run_elsewhere_soon(luc: LiveLuc, kept: Observer) -> 
         lambda: having(*others) and in_host(luc, at, echo) == "hello\n", PATIENCE_S, f"{OWN} elsewhere"
     )
     figure(f"{time.time() - killed_s:.1f} s until the published address of a dead host answers")
-    another_life(kept, vm)
+    another_life(kept, vm, last)
     began_s = kept.began_s(vm, kept.last(vm).boot)  # type: ignore[union-attr]
     figure(f"{began_s - last.at_s:.1f} s from the last sign of life to the first elsewhere")
     lab_revive(luc.name, home)
