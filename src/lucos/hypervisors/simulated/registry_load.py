@@ -9,16 +9,16 @@ RECHECK_S = 300.0
 
 CREATE = 6
 """Create a disk from an image."""
-REUSE = 11
+REUSE = 15
 """Attach a disk that a host still has."""
 FIRST_REPLICA = 23
 """In place of `RECORD_REPLICA` for a new volume, which also needs its image."""
-RECORD_REPLICA = 17
+RECORD_REPLICA = 24
 WITHDRAW_REPLICA = 4
 CHECK_REPLICA = 2
 PROMOTE = 29
-COMMIT = 27
-HAND_OVER = 13
+COMMIT = 28
+HAND_OVER = 15
 LOOK_UP = 10
 CHANGE_IMAGE = 35
 """Move an image to the trash. The other tasks on images count as much."""
