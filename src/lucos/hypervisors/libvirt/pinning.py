@@ -46,16 +46,21 @@ class Pinning:
         self._confined = settings.guard.with_name("confined")  # exists while VMs have our affinities
         self._seen: object = None
         self._due_s = 0.0
-        self._pools, self._node_pools = [_pool(size, "nr") for size in PAGE_MIB], _node_pools()
-        self._read_topology()
+        self._pools, self._node_pools = list[int](), dict[Path, str]()
+        self._refresh_topology()
 
-    def _read_topology(self) -> None:
+    def _refresh_topology(self) -> None:
+        """Read the nodes again if their huge pages have changed."""
+        pools, node_pools = [_pool(size, "nr") for size in PAGE_MIB], _node_pools()
+        if (pools, node_pools) == (self._pools, self._node_pools):
+            return
         self._whole, offered = host_nodes(self._raw.getCapabilities()), []
         for node in self._whole:
             cores = dedicable(node.cores, self._settings.shared_cores_pct)
             shared_cpus = sum(map(len, node.cores)) - sum(map(len, cores))
             offered.append(NumaNode(node.number, cores, node.memory_mib, shared_cpus))
         self._offered = self._free = tuple(offered)
+        self._pools, self._node_pools, self._seen = pools, node_pools, None
 
     def follow(self, reading: Reading) -> Reading:
         """React to the VMs that came or went, and add the host's cores and huge pages to the reading."""
@@ -85,6 +90,7 @@ class Pinning:
             int(_read(f"/sys/bus/pci/devices/{address}/numa_node") or -1) for address in pci_addresses(xml)
         ]
         with self._lock:
+            self._refresh_topology()
             allocator = Allocator(self._offered)
             allocator.take_all(self._bindings(self._domains()))
             binding = allocator.take(Binding(spec), near)
@@ -103,10 +109,7 @@ class Pinning:
         if not self._lock.acquire(blocking=False):
             return
         try:
-            pools, node_pools = [_pool(size, "nr") for size in PAGE_MIB], _node_pools()
-            if (pools, node_pools) != (self._pools, self._node_pools):
-                self._read_topology()
-                self._pools, self._node_pools, self._seen = pools, node_pools, None
+            self._refresh_topology()
             if vms != self._seen or time.monotonic() >= self._due_s:
                 self._seen, self._due_s = vms, time.monotonic() + _REPEAT_S
                 self._apply()
