@@ -37,6 +37,7 @@ from lucos.cluster.member_plan import majority
 from lucos.cluster.renewal.key_files import KeyFiles
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import InputError, LucError, Refused, Unreachable
+from lucos.common.file_locks import try_lock
 from lucos.common.plain import listed
 from lucos.common.retries import Attempts, poll
 from lucos.common.toml_editor import TomlEditor
@@ -163,9 +164,7 @@ def _locked(file: Path) -> Iterator[AgentConfig]:
     path = change_file(load_config(file)).with_suffix(".lock")
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     with path.open("w") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+        if not try_lock(lock):
             print("waiting for another luc host readdress", file=sys.stderr)
             fcntl.flock(lock, fcntl.LOCK_EX)
         yield load_config(file)

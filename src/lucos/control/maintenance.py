@@ -9,7 +9,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -24,6 +23,7 @@ from lucos.actors.ports import Record, RegistryGet
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.common.errors import InputError, LucError, Refused
+from lucos.common.file_locks import try_lock
 from lucos.model.ready import ready
 from lucos.registry.client import Agent, Caller, ask
 from lucos.registry.encoding import value_of
@@ -181,12 +181,8 @@ def leading(socket: str, site: str = "") -> Iterator[Callable[[], None]]:
 
     client.call(requests.Ping())
     with Path(client.path).with_name("upgrade.lock").open("w") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise Refused(
-                "luc cluster upgrade runs on this host already", hint="wait for it, or end it"
-            ) from None
+        if not try_lock(lock):
+            raise Refused("luc cluster upgrade runs on this host already", hint="wait for it, or end it")
         renew()
         renewals = threading.Thread(target=keep_renewing, daemon=True)
         renewals.start()

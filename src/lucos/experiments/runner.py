@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import re
 import shlex
 from collections.abc import Callable, Iterator, Mapping
@@ -15,6 +14,7 @@ from msgspec.structs import replace
 
 from lucos.common.atomic_files import write_atomically
 from lucos.common.errors import InputError, LucError, OperationFailed, Refused
+from lucos.common.file_locks import try_lock
 from lucos.common.plain import listed
 from lucos.environments.vefile.options import ReadOptions
 from lucos.experiments.file import Run, folder_of, label_of
@@ -177,8 +177,6 @@ def _locked(directory: Path) -> Iterator[None]:
     except OSError as error:
         raise InputError(f"cannot write to {directory}: {error.strerror}", hint="choose another -o") from None
     with lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise Refused(f"another experiment is running in {directory}", hint="wait for its end") from None
+        if not try_lock(lock):
+            raise Refused(f"another experiment is running in {directory}", hint="wait for its end")
         yield

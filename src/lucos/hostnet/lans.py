@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import json
 import logging
 import socket
@@ -17,6 +16,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from lucos.common.errors import OperationFailed, Refused
+from lucos.common.file_locks import try_lock
 from lucos.hostnet.lan_bridges import settled
 from lucos.hostnet.lan_trial import KEEP, Verdict
 from lucos.hostnet.taps import lan_bridge
@@ -65,10 +65,7 @@ class Lans:
         """Wait for other changes, including the rollback that a dead agent has left running."""
         self._lock.parent.mkdir(parents=True, exist_ok=True)
         with self._lock.open("a") as file:
-            while True:
-                with suppress(BlockingIOError):
-                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    break
+            while not try_lock(file):
                 await asyncio.sleep(_SETTLE_S / 5)
             yield file.fileno()
 

@@ -22,6 +22,7 @@ from lucos.actors.ports import Record, RegistryGet, RegistryLease, RegistryReply
 from lucos.actors.private import close_to_others
 from lucos.actors.real.threaded_registry import Deliver, ThreadedRegistry
 from lucos.actors.records import Request, Write, after_write, steps_of, without_values
+from lucos.common.file_locks import try_lock
 from lucos.common.retries import Attempts, retry
 
 BUSY_TIMEOUT_S = 2.0
@@ -84,15 +85,13 @@ class Checkpoints:
 
     def _share(self) -> None:
         for _ in Attempts(PAUSE_S, self._timeout_s):
-            with suppress(BlockingIOError):
-                fcntl.flock(self._folder, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            if try_lock(self._folder, fcntl.LOCK_SH):
                 return
         raise sqlite3.OperationalError("database is locked by a checkpoint")
 
     def _checkpoint(self) -> None:
         """Run a checkpoint unless a write is under way. In that case the next writer runs it."""
-        with suppress(BlockingIOError):
-            fcntl.flock(self._folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if try_lock(self._folder):
             try:
                 self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
             finally:

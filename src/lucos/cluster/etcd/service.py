@@ -12,6 +12,7 @@ from pathlib import Path
 
 from lucos.common.child_processes import run_program
 from lucos.common.errors import EnvironmentMissing, OperationFailed
+from lucos.common.file_locks import try_lock
 from lucos.common.retries import Attempts
 
 UNIT = "luc-registry.service"
@@ -79,11 +80,7 @@ class Service:
         if not self._lock.exists():
             return False
         with self._lock.open("rb") as lock:
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                return True
-        return False
+            return not try_lock(lock)
 
     def variables(self) -> dict[str, str]:
         return dict(line.split("=", 1) for line in self.environment.read_text().splitlines())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import re
 import shutil
@@ -16,6 +15,7 @@ from typing import Any, NamedTuple
 from lucos.cluster.upgrade.package import NAME, Package, last_lines, read_package, run
 from lucos.common.child_processes import ProgramResult
 from lucos.common.errors import Busy, EnvironmentMissing, InputError, OperationFailed, Refused
+from lucos.common.file_locks import try_lock
 from lucos.common.plain import amount, listed
 
 CACHE = Path("/var/cache/luc/packages")
@@ -55,10 +55,8 @@ def fetched_package(wanted: str, say: Callable[[str], None]) -> Iterator[Package
     except OSError as error:
         raise Refused(f"cannot write to {CACHE}: {error.strerror}", hint="run the command as root") from None
     with lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise Busy("luc cluster upgrade already runs on this host", hint="wait for that") from None
+        if not try_lock(lock):
+            raise Busy("luc cluster upgrade already runs on this host", hint="wait for that")
         say("reading apt's sources")
         yield _download(_verified_offer(wanted), say)
 

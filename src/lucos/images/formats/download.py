@@ -7,7 +7,6 @@ only the same revision of the file.
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import posixpath
 import shutil
@@ -26,6 +25,7 @@ from urllib.request import HTTPRedirectHandler, Request, build_opener
 from lucos import __version__
 from lucos.actors.private import private_folder
 from lucos.common.errors import InputError, OperationFailed, Refused, Unreachable
+from lucos.common.file_locks import try_lock
 from lucos.common.texts import decoded, read_text, size_of
 from lucos.images.drive import unreserved_bytes
 from lucos.images.formats.checksums import compare, find_checksum, typed_checksum
@@ -131,7 +131,7 @@ def fetched(url: str, folder: Path, progress: Progress) -> Iterator[Path]:
         place = folder / sha256(f"{url} {source}".encode()).hexdigest()[:16]
         private_folder(place)
         with open(place / name, "r+b", buffering=0, opener=_create) as file:
-            if not _locked(file):
+            if not try_lock(file):
                 raise Refused(f"another process is fetching {url}")
             if not source.mark:
                 file.truncate()
@@ -149,20 +149,12 @@ def forget_fetched(folder: Path) -> None:
     """Delete the partial downloads that no process is using."""
     for path in folder.glob("*/*"):
         with suppress(OSError), path.open("rb") as file:
-            if _locked(file):
+            if try_lock(file):
                 shutil.rmtree(path.parent)
 
 
 def _create(path: str, flags: int) -> int:
     return os.open(path, flags | os.O_CREAT, 0o600)
-
-
-def _locked(file: IO[bytes]) -> bool:
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
 
 
 def _check_space(url: str, folder: Path, needed_bytes: int) -> None:

@@ -31,6 +31,7 @@ from typing import TypeVar
 
 from lucos.actors.boot import boot_id
 from lucos.actors.private import close_to_others
+from lucos.common.file_locks import try_lock
 from lucos.common.thread_pool import ThreadPool
 from lucos.images.drive import evictable_bytes, measure_drive, unreserved_bytes
 from lucos.images.stores.base import FREE_SPACE, GENERATION, Data, Entry, NoObject, StoreFailed, StoreFull
@@ -325,9 +326,7 @@ class FileStore:
     def _lock_root(self, kind: int, stack: ExitStack) -> bool:
         fd = os.open(self.root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         stack.callback(os.close, fd)
-        try:
-            fcntl.flock(fd, kind | fcntl.LOCK_NB)
-        except BlockingIOError:
+        if not try_lock(fd, kind):
             return False
         stack.callback(fcntl.flock, fd, fcntl.LOCK_UN)  # a child process may have inherited the descriptor
         return True
@@ -508,10 +507,8 @@ def _locked_folder(above: str) -> tuple[str, int]:
         except FileNotFoundError:
             continue
         # Another writer may have taken it for abandoned before the lock was there.
-        with suppress(BlockingIOError):
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            if os.path.exists(path):
-                return path, fd
+        if try_lock(fd) and os.path.exists(path):
+            return path, fd
         os.close(fd)
 
 

@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 from urllib.parse import quote
 
 from lucos.common.atomic_files import sync_folder
+from lucos.common.file_locks import try_lock
 from lucos.common.retries import Attempts
 from lucos.images.stores.packfile import Place
 
@@ -360,8 +361,7 @@ def _locked(path: str, kind: int, wait_s: float, flags: int = 0) -> Iterator[Non
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | flags, 0o600)
     try:
         for _ in Attempts(lambda waited_s: min(0.0005 + waited_s / 10, 0.02), wait_s):
-            with suppress(BlockingIOError):
-                fcntl.flock(fd, kind | fcntl.LOCK_NB)
+            if try_lock(fd, kind):
                 break
         else:
             why = "is being made again" if kind == fcntl.LOCK_SH else "is held by another process"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 from collections.abc import Callable
@@ -10,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from time import monotonic, sleep
 
+from lucos.common.file_locks import try_lock
 from lucos.images.drive import measure_drive
 
 STEP_MIN_BYTES, STEP_MAX_BYTES = 1 << 20, 32 << 20
@@ -82,13 +82,7 @@ class MergePace:
         rest_s = min(REST_FACTOR * (ended_s - self._began_s), REST_MAX_S)
         while not self._is_urgent():
             self.check()
-            if (left_s := ended_s + (rest_s if self._has_turn() else REST_MAX_S) - monotonic()) <= 0:
+            if (left_s := ended_s + (rest_s if try_lock(self._turn) else REST_MAX_S) - monotonic()) <= 0:
                 break
             sleep(min(left_s, POLL_S))
         self._began_s = monotonic()
-
-    def _has_turn(self) -> bool:
-        with suppress(BlockingIOError):
-            fcntl.flock(self._turn, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            return True
-        return False
