@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 from lucos.common.child_processes import run_program
 from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject
+from lucos.common.plain import counted
 from lucos.common.retries import poll
 from lucos.hostnet.taps import LAN_TAP, lan_bridge
 
@@ -371,7 +372,7 @@ def _release(device: str, name: str) -> None:
     ports = _ports(device)
     if guests := len(ip("link", "show", "master", device)) - len(ports):
         hint = "luc migrate or luc stop them, then restart luc-agent"
-        raise Refused(f"{guests} VMs are still connected to {device}", hint=hint)
+        raise Refused(f"{device} is still used by {counted(guests, 'VM')}", hint=hint)
     here = presence(device)
     for port in ports:
         _leave_alone(port, alone=False)

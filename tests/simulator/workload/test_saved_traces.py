@@ -136,7 +136,7 @@ def test_samples_of_planetlab_are_percentages(tmp_path: Path) -> None:
     assert len(list(planetlab(tmp_path, 300.0, 1, 300.0, notes))) == 1
     assert notes == [
         "the run has 1 of the trace's 2 samples a VM: it ends before the others",
-        "the run has 1 VMs, so 1 of the trace's 2 files have no effect",
+        "the run has 1 VM, so 1 of the trace's 2 files have no effect",
     ]
     for wrong in ("-1", "101", "nan"):
         (tmp_path / "b").write_text(f"5\n{wrong}\n")

@@ -219,5 +219,6 @@ class _Places:
                 if 0 < len(available) < len(running):
                     others = dict.fromkeys(named(other) for _, rules in left for other in rules)
                     with_them = f" with {' and '.join(others)}" if others else ""
-                    count = f"{len(running)} VMs run, {len(available)} nodes are left to them"
+                    nodes_are = "node is" if len(available) == 1 else "nodes are"
+                    count = f"{len(running)} VMs run, {len(available)} {nodes_are} left to them"
                     yield f"{named(rule)}{with_them}: {count}"

@@ -17,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from lucos.common.errors import InputError
+from lucos.common.plain import counted
 from lucos.common.rows import FixedRows, Layout
 from lucos.common.spreadsheets import TABLE_BYTES_MAX, Numbers, read_table
 from lucos.common.texts import decoded, read_bytes, size_of, spelling
@@ -70,7 +71,9 @@ def planetlab(
     if notes is not None and used < steps:
         notes.append(f"the run has {used} of the trace's {steps} samples a VM: it ends before the others")
     if notes is not None and vms < files:
-        notes.append(f"the run has {vms} VMs, so {files - vms} of the trace's {files} files have no effect")
+        notes.append(
+            f"the run has {counted(vms, 'VM')}, so {files - vms} of the trace's {files} files have no effect"
+        )
     for step in range(wanted if after == "repeat" else used):
         yield Changes(np.full(vms, step * interval_s), which, samples[which % files, step % steps])
     if after == "idle" and steps < wanted:

@@ -17,7 +17,7 @@ from lucos.cli.options import Format, Output, group
 from lucos.cli.output.render import Column, colours_on, rows_for_people, say, show, table, width_of, working
 from lucos.cli.signatures import command
 from lucos.common.errors import EnvironmentMissing, InputError, OperationFailed
-from lucos.common.plain import one_line
+from lucos.common.plain import counted, one_line
 
 if TYPE_CHECKING:
     from lucos.simulator.inputs.scenario_files import Run
@@ -333,7 +333,8 @@ def _facts(summary: dict[str, Any]) -> list[str]:
     from lucos.simulator.reports.compare import figure
 
     title = (
-        f"{summary['scenario']}: {summary['strategy']}, {summary['hosts']} hosts, {summary['vms']} VMs, "
+        f"{summary['scenario']}: {summary['strategy']}, {counted(summary['hosts'], 'host')}, "
+        f"{counted(summary['vms'], 'VM')}, "
         f"seed {summary['seed']}{', a synthetic trace' if summary.get('trace') == 'synthetic' else ''}"
     )
     rows: list[tuple[str, str]] = []
