@@ -121,6 +121,7 @@ def write(path: Path, data: bytes) -> None:
         file.flush()
         os.fsync(file.fileno())
     draft.replace(path)
+    subprocess.run(["sync", "--", path.parent], check=True)  # before an index names the file
 
 
 def prune(folder: Path, *indexes: str) -> None:
