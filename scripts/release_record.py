@@ -31,6 +31,7 @@ class Record:
     """The latest run of a suite. `tree` and `tests` are hashes of the source and of the suite's own tests.
 
     `failures` counts all failed runs with this `tree`, these `tests` and these `variables`.
+    `tests_changed` is set when the record is published.
     """
 
     tree: str
@@ -42,6 +43,7 @@ class Record:
     started: str = ""
     duration_s: int = 0
     failures: int = 0
+    tests_changed: bool = False
 
     @property
     def duration(self) -> str:
@@ -122,8 +124,12 @@ class Results:
             save_records(RESULTS, self._records)
 
     def publish(self) -> None:
-        names = (suite.name for suite in load_suites([]))
-        save_records(PUBLISHED, {name: self._records[name] for name in names if name in self._records})
+        records = {
+            suite.name: replace(record, tests_changed=record.tests != self._hash_tests(suite))
+            for suite in load_suites([])
+            if (record := self._records.get(suite.name))
+        }
+        save_records(PUBLISHED, records)
 
     def row(self, suite: Suite) -> str:
         it = self.get(suite)
@@ -139,7 +145,11 @@ def manual_table() -> str:
     rows, passed = ["| suite | commit | duration | result | notes |", "| --- " * 5 + "|"], 0
     for name in filter(records.__contains__, names):
         it = records[name]
-        result = it.result if it.tree == newest.tree else f"{it.result} on earlier source"
+        result = it.result
+        if it.tree != newest.tree:
+            result += " on earlier source"
+        elif it.tests_changed:
+            result += " with earlier tests"
         passed += result == PASSED
         notes = "" if it.result in (FAILED, INTERRUPTED) else it.notes
         rows.append(f"| `{name}` | {it.commit} | {it.duration} | {result} | {notes} |")

@@ -245,6 +245,10 @@ def test_the_manual_shows_the_record_and_another_clone_continues_it(checkout):
     assert "1 of 7 suites passed" in page
     assert re.search(r"`first` .* passed on earlier source", page)
 
+    page = checkout.sh("echo >>tests/story.py; make release-record")
+    assert "0 of 7 suites passed" in page
+    assert re.search(r"`writer` .* passed with earlier tests", page)
+
 
 def test_a_suite_without_its_requirements_or_its_package_does_not_pass(checkout):
     checkout.sh("touch new.py build/full; make release-check SUITE='clone first'", fails=True)
