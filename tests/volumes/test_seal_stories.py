@@ -620,11 +620,29 @@ def test_a_checkpoint_that_a_scrub_has_found_damaged_is_restored_only_by_force()
     for disk in (it for disks in story.fleet.disks.on.values() for it in disks.values()):
         disk.damage = "the copies differ"
     story.do(requests.ScrubDisk("d"))
-    for dry_run in (True, False):
+    for dry_run in (False, True):
         assert "--force" in story.type("restore", requests.Restore("a", 1, dry_run)).error
     story.do(requests.Checkpoint("a"))
     story.do(requests.Restore("a"), VM, "d+disk")
     story.do(requests.Restore("a", 1, force=True), VM, "d+disk")
+
+
+@pytest.mark.parametrize("event", ["migration", "failover", "loss"])
+def test_a_damaged_checkpoint_is_refused_on_another_host(event: str) -> None:
+    story = Sealed("", "") if event == "loss" else Sealed()
+    for disk in (it for disks in story.fleet.disks.on.values() for it in disks.values()):
+        disk.damage = "the copies differ"
+    story.do(requests.ScrubDisk(VM))
+    story.pass_time(130.0)
+    if event == "migration":
+        story.wait(requests.Migrate(VM, story.third))
+    else:
+        story.lose(story.home)
+    story.pass_time(130.0)
+    for dry_run in (True, False):
+        assert "--force" in story.type("restore", requests.Restore("a", 1, dry_run)).error
+    assert not story.ves()["a"].restored
+    story.wait(requests.Restore("a", 1, force=True), VM, "d+disk")
 
 
 def test_a_damaged_snapshot_is_restored_only_by_force() -> None:

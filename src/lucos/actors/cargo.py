@@ -21,6 +21,7 @@ _Index = Annotated[int, Meta(ge=0)]
 Hashes = Annotated[dict[_Index, Annotated[bytes, Meta(max_length=64)]], Meta(max_length=HASHES_MAX)]
 Pieces = Annotated[dict[_Index, Annotated[bytes, Meta(max_length=PIECE_BYTES)]], Meta(max_length=PIECES_MAX)]
 NvramFiles = Annotated[dict[str, Annotated[bytes, Meta(max_length=2**19)]], Meta(max_length=4)]
+DamagedChunks = Annotated[tuple[int, ...], Meta(max_length=HASHES_MAX)]
 
 
 class Content(msgspec.Struct, frozen=True):
@@ -31,7 +32,7 @@ class Content(msgspec.Struct, frozen=True):
 
 
 class Describe(msgspec.Struct, frozen=True, tag=True):
-    """Answered by the sizes and `nvram`."""
+    """Answered by the sizes, `nvram`, and the chunks that are marked as `damaged`."""
 
     content: Content
 
@@ -71,6 +72,7 @@ class Finish(msgspec.Struct, frozen=True, tag=True):
     token: str
     nvram: NvramFiles
     seal: str = ""
+    damaged: DamagedChunks = ()
 
 
 Step = Describe | Hash | Read | Begin | Fill | Finish
@@ -82,6 +84,7 @@ class CargoResult(Fallible, frozen=True):
     size_bytes: int = 0
     chunk_bytes: int = 0
     nvram: dict[str, bytes] = {}
+    damaged: DamagedChunks = ()
 
 
 class CargoStep(Ask[CargoResult], frozen=True):

@@ -44,6 +44,7 @@ class Seal(msgspec.Struct, frozen=True, omit_defaults=True):
     `standalone`: it is a snapshot of a data disk, without a checkpoint.
     `outdated`: its VM has stopped since, and the store may lack the state of that stop.
     `copy_of`: the state in another site that it was copied from.
+    `damaged`: a scrub has marked it, as of the last report.
     """
 
     id: str
@@ -58,6 +59,7 @@ class Seal(msgspec.Struct, frozen=True, omit_defaults=True):
     standalone: bool = False
     outdated: bool = False
     copy_of: str = ""
+    damaged: bool = False
 
     @property
     def is_lasting(self) -> bool:

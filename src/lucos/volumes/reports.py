@@ -80,7 +80,7 @@ def reported(
             # The host that took it over is gone. This copy is as the disk was then.
             lineage = lineage.fork(Why.LOST).put(known.off_hosts("lose", disk=known.disk))
     for disk in disks:
-        lineage = _with_held_seals(lineage, node, disk)
+        lineage = _with_damage(_with_held_seals(lineage, node, disk), node, disk)
     held = {volume.disk for volume in lineage.trash if node in volume.hosts}
     for volume in lineage.trash:  # two may have waited for one disk of a removed host
         if node in volume.removed and not volume.hosts and volume.disk in held:
@@ -98,6 +98,18 @@ def _with_held_seals(lineage: Lineage, node: str, disk: LocalDisk) -> Lineage:
     if volume.why or not disk.whole:
         return lineage
     return lineage.with_seals(lambda it: it if it.id in disk.seals else replace(it, replica=""))
+
+
+def _with_damage(lineage: Lineage, node: str, disk: LocalDisk) -> Lineage:
+    """The current disk decides for its seals. For the others, one damaged copy is enough."""
+    if not (disk.scrub and disk.seals) or disk.left:
+        return lineage
+    current, damaged = lineage.current, {*disk.scrub.damaged_seals}
+    if current and lineage.of_disk(disk.disk, node) is current:
+        decided = {*disk.seals}
+    else:
+        decided = damaged.difference(current.held_seals if current else ())
+    return lineage.with_seals(lambda it: replace(it, damaged=it.id in damaged) if it.id in decided else it)
 
 
 def _located(node: str, disks: Sequence[LocalDisk], trashed: Container[str], stale: str, seal: Seal) -> Seal:

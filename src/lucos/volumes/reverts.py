@@ -14,7 +14,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from lucos.actors import Calls, World, address
-from lucos.actors.disks import LocalDisk, RevertDisk
+from lucos.actors.disks import RevertDisk
 from lucos.actors.ports import Performed
 from lucos.common.errors import OperationFailed, Refused, Unreachable
 from lucos.model.events import EventKind
@@ -53,13 +53,15 @@ async def revert_need(
     return Need("" if disk.shared else volume.hosts[0], disk.pool, answer.space_share)
 
 
-def refuse_damaged(disk: LocalDisk, seal: str) -> None:
-    if disk.scrub and seal in disk.scrub.damaged_seals:
-        raise Refused(
-            f"a scrub has found damage in the data that {display_name(disk.volume)} would be restored to",
-            hint="restore another checkpoint or a backup, or add --force to accept wrong data; "
-            f"luc disk scrub {disk.volume.removesuffix(OF_DISK)} checks it again",
-        )
+def refuse_damaged(lineages: Mapping[str, Lineage], seals: Mapping[str, str]) -> None:
+    """`seals` are by volume. The records also answer for a lost host."""
+    for name in sorted(seals.keys() & lineages.keys()):
+        if (seal := lineages[name].seals.get(seals[name])) and seal.damaged:
+            raise Refused(
+                f"a scrub has found damage in the data that {display_name(name)} would be restored to",
+                hint="restore another checkpoint or a backup, or add --force to accept wrong data; "
+                f"luc disk scrub {name.removesuffix(OF_DISK)} checks it again",
+            )
 
 
 def fitting(needs: Mapping[str, Need]) -> list[str]:

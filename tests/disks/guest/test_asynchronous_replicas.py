@@ -445,6 +445,7 @@ def test_a_scrub_repairs_a_checkpoint_that_has_rotted_on_the_replica(vm: Vm) -> 
         with layer.open("r+b") as file:
             file.write(b"<flipped bits>")
     scrub()
-    assert scrub_status(vm.host.disks.folder(vm.name).path).repaired_chunks == 1
+    folder = vm.host.disks.folder(vm.name)
+    assert scrub_status(folder.path, folder.chain).repaired_chunks == 1
     vm.promoted()
     assert vm.promoted_seals() == {"monday": data}

@@ -11,7 +11,12 @@ from threading import Event
 
 import pytest
 
-from lucos.actors.disks import ScrubStatus
+from lucos.actors.cargo import Begin, Content, Describe, Finish, Read
+from lucos.actors.disks import CloneDisk, ImageTask, ScrubStatus, Verb
+from lucos.common.errors import LucError, Refused
+from lucos.disks.guest.clones import Clones
+from lucos.disks.migration.cargo import CargoDisks
+from lucos.disks.mirrors.local import damage as marks
 from lucos.disks.mirrors.local.chain import read_chain
 from lucos.disks.pools.read_errors import recent_repairs
 from lucos.disks.replicas.resync import Resync
@@ -22,8 +27,10 @@ from lucos.disks.scrub.scrubber import Scrubber, Scrubs
 from lucos.images.stores import requests
 from lucos.images.stores.wire import Op
 from lucos.lab.processes import PATIENCE_S, wait_until
+from lucos.model.vm.volume import seal_image
 from lucos.storage import protocol
-from support.images.disk_hosts import CELL, CHUNK
+from lucos.storage.backups.sealed_disks import SealedContent
+from support.images.disk_hosts import CELL, CHUNK, ROOT
 from support.images.mirrors import read, read_seal, run
 from support.storage.failing_vm import BAD, BLOCK, FailingVm
 from support.storage.sealed_vm import ACTIONS
@@ -59,7 +66,35 @@ class ScrubbedVm(FailingVm):
     def turn(self) -> ScrubStatus:
         for host in self.hosts:
             Scrubber(host.disks, Scrubs(host.disks).step, host.mover.progress, PERIOD_S).round()
-        return state.scrub_status(self.folder(), read_chain(self.folder()).lasting)
+        return self.status()
+
+    def status(self) -> ScrubStatus:
+        return state.scrub_status(self.folder(), read_chain(self.folder()))
+
+    def name_seal(self, seal: str) -> None:
+        assert self.host.tasks.change(ImageTask(Verb.SEAL, seal_image(seal), ROOT))[0]
+
+    def damage_old_seal(self, data: bytes = ROT) -> bytes:
+        """Damage both copies of monday, but not tuesday. Returns the data of that."""
+        self.name_seal("monday")
+        self.primary.seal("monday")
+        self.mirror.write(0, memoryview(b"b" * CELL))
+        self.primary.seal("tuesday")
+        self.turn()
+        for copy in ("disk", "replica"):
+            self.spoil(copy, data)
+        assert self.scrub().damaged_seals == ("monday",)
+        return read_seal(self.mirror, "tuesday")
+
+    def move(self, how: str) -> None:
+        """Leaves out the model of the guest's writes, which `put` bypasses."""
+        self.patch.setattr(self, "check", lambda: None)
+        self.patch.setattr(self, "write", lambda: None)
+        model = self.models[ROOT]
+        model.now = [{value} for value in read(self.mirror)[::CELL]]
+        model.crash, model.loss = model.copy(), model.copy()
+        third = next(it for it in self.hosts if it.name not in (self.host.name, self.primary.replica))
+        getattr(self, how)(*[third] * (how in ("migrate", "_stop_and_go_on")))
 
     def scrub(self, *, overwrite_replica: bool = False) -> ScrubStatus:
         Scrubs(self.host.disks).request(self.name, overwrite_replica)
@@ -175,6 +210,112 @@ def test_only_the_seals_that_show_a_damaged_block_count_as_damaged(vm) -> None:
     assert vm.scrub().damaged_seals == ("monday", "tuesday", "wednesday")
 
 
+def test_a_damaged_seal_is_not_uploaded_cloned_or_backed_up(vm) -> None:
+    vm.damage_old_seal()
+    with pytest.raises(Refused, match="found damage"):
+        vm.host.seals.release(vm.name, "monday")
+    with pytest.raises(Refused, match="found damage"):
+        Clones(vm.host.disks, vm.host.seals).clone(CloneDisk(0, "new.vm", ROOT, "monday", vm.name, "new"))
+    assert not vm.host.disks.folder("new").exists
+    backup = SealedContent(ROOT, "monday", vm.host.peer, vm.host.certificates, remote=False)
+    with closing(backup), pytest.raises(LucError, match="found damage"):
+        backup.read(0)
+    vm.mirror.seal("backup", temporary=True)
+    assert read_seal(vm.mirror, "backup") == read(vm.mirror)
+
+
+@pytest.mark.parametrize(
+    ("how", "data"),
+    [
+        ("migrate", ROT),
+        ("migrate", BAD),
+        ("fail_over", BAD),
+        ("fail_over_to_third", ROT),
+        ("_stop_and_go_on", ROT),
+    ],
+    ids=lambda it: it[:12],
+)
+def test_a_damaged_seal_moves_with_its_disk_and_stays_marked(vm, how: str, data: bytes) -> None:
+    sound = vm.damage_old_seal(data)
+    for step in (how, "fail_over"):
+        vm.move(step)
+        assert vm.status().damage
+        assert vm.status().damaged_seals == vm.scrub().damaged_seals == ("monday",)
+        with pytest.raises(Refused, match="found damage"):
+            read_seal(vm.mirror, "monday")
+        assert read_seal(vm.mirror, "tuesday") == read(vm.mirror) == sound
+    vm.mirror.seals.drop("monday")
+    vm.primary.poll()
+    assert not vm.scrub().damage
+
+
+def test_a_copy_gets_no_zeros_for_a_block_that_the_disk_uses(vm) -> None:
+    vm.primary.seal("monday")
+    for copy in ("disk", "replica"):
+        vm.spoil(copy, BAD)
+    assert vm.scrub().damaged_seals == ("monday",)
+    sealed = vm.mirror.seals.open("monday", accept_damage=True)
+    with pytest.raises(LucError, match="Input/output"):
+        sealed.read_chunk(0, memoryview(bytearray(CHUNK)), salvage=True)
+
+
+def test_a_copy_for_another_site_is_marked(vm) -> None:
+    vm.damage_old_seal()
+    vm.name_seal("copy")
+    vm.shut_down()
+    cargo = CargoDisks(vm.host.disks, vm.host.seals)
+    about = cargo.step(vm.name, Describe(Content("monday")))
+    assert cargo.step(vm.name, Read(Content("monday"), about.size_bytes, (0,))).pieces[0].startswith(ROT)
+    for step in (Begin("token"), Finish("token", {}, "copy", about.damaged)):
+        cargo.step(vm.name, step)
+    assert vm.status().damaged_seals == ("copy", "monday")
+
+
+def test_a_revert_gives_the_disk_the_marks_of_its_seal(vm) -> None:
+    vm.damage_old_seal()
+    for seal in ("monday", "tuesday"):
+        vm.mirror.revert(seal)
+        vm.primary.seal(f"after {seal}")
+    assert vm.status().damaged_seals == ("after monday", "monday")
+
+
+@pytest.mark.parametrize("marks_max", [0, 100])
+def test_a_repair_clears_the_marks_of_both_copies(vm, marks_max: int) -> None:
+    vm.patch.setattr(marks, "MARKS_MAX", marks_max)
+    vm.damage_old_seal()
+    assert read_chain(vm.folder("replica")).damage
+    with pytest.raises(Refused, match="found damage"):
+        read_seal(vm.mirror, "monday")
+    vm.spoil("replica", b"a" * BLOCK)
+    assert not vm.scrub().damage
+    assert not read_chain(vm.folder("replica")).damage
+    assert read_seal(vm.mirror, "monday").startswith(b"a" * CELL)
+
+
+def test_a_seal_stays_marked_after_the_one_with_the_checksum_is_deleted(vm) -> None:
+    vm.primary.seal("monday")
+    vm.turn()
+    for copy in ("disk", "replica"):
+        vm.spoil(copy, ROT)
+    vm.scrub()
+    vm.mirror.write(BLOCK, memoryview(b"b" * BLOCK))
+    vm.primary.seal("tuesday")
+    vm.mirror.seals.drop("monday")
+    vm.primary.poll()
+    assert vm.scrub().damaged_seals == ("tuesday",)
+
+
+def test_only_a_user_ends_a_dispute_whose_other_copy_is_lost(vm) -> None:
+    vm.primary.seal("monday")
+    vm.put(b"b")
+    vm.mirror.flush()
+    vm.spoil("replica", ROT)
+    vm.scrub()
+    vm.move("fail_over")
+    assert vm.scrub().damaged_seals == ("monday",)
+    assert not vm.scrub(overwrite_replica=True).damage
+
+
 @pytest.mark.parametrize(("seals", "stopped"), [("", False), ("", True), ("ab", False), ("ab", True)])
 def test_a_replica_that_differs_is_overwritten_on_request(vm, seals: str, stopped: bool) -> None:
     vm.spoil("replica", ROT)
@@ -284,7 +425,7 @@ def test_a_start_does_not_wait_for_a_scrub_whose_replica_hangs(vm) -> None:
     vm.shut_down()
     vm.patch.setattr(scrub_protocol, "_compare", hang)
     run(vm.scrub, start)
-    assert state.scrub_status(vm.folder()).progress == "0 %"
+    assert vm.status().progress == "0 %"
     assert vm.turn().ended_s
 
 

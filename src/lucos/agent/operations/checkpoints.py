@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from functools import partial
 
 from msgspec.structs import replace
@@ -19,7 +18,7 @@ from lucos.common.errors import Refused, UnknownObject
 from lucos.control.arguments.selection import for_each
 from lucos.control.context import Context, Permission
 from lucos.control.orders import ask_hosts
-from lucos.control.queries.trackers import documents_of, lineages_of, reports_of, survey_of
+from lucos.control.queries.trackers import documents_of, lineages_of, survey_of
 from lucos.control.queries.vjobs import check_name
 from lucos.control.table import operation
 from lucos.environments.messages import CheckpointVe, RemoveCheckpoint, RestoreVe
@@ -32,7 +31,6 @@ from lucos.environments.records.ves import VES
 from lucos.model import VeCheckpoint
 from lucos.model.vm.volume import seal_of
 from lucos.resources.host.orders import SILENCE_S
-from lucos.volumes.lineage import Lineage
 from lucos.volumes.reverts import refuse_damaged
 from lucos.volumes.seals import with_numbers
 
@@ -123,21 +121,12 @@ async def restore(context: Context, request: requests.Restore) -> list[Outcome]:
         check_restorable(record, chosen)
         await check_rollback(context.agent, record, for_present_vms(chosen, record).ve)
         if not request.force:
-            await _check_undamaged(context, for_present_vms(chosen, record), lineages)
+            refuse_damaged(lineages, seals_of(for_present_vms(chosen, record).disks))
         return []
     question = partial(RestoreVe, ve=ve, number=chosen.number, force=request.force)
     outcomes = await placed(context, question, {ve, *chosen.disks})
     shown = with_numbers({each.vm: each.image for each in outcomes}, lineages)
     return [replace(each, image=shown[each.vm], note=each.note or warning) for each in outcomes]
-
-
-async def _check_undamaged(context: Context, chosen: VeCheckpoint, lineages: Mapping[str, Lineage]) -> None:
-    seals = seals_of(chosen.disks)
-    volumes = [it.current for name, it in lineages.items() if name in seals and it.current]
-    reports = await reports_of(context.agent, (host for it in volumes for host in it.hosts))
-    current = {it.disk for it in volumes}
-    for disk in (it for report in reports.values() for it in report.disks if it.disk in current):
-        refuse_damaged(disk, seals.get(disk.volume, ""))
 
 
 async def _found(context: Context, ve: str) -> list[VeCheckpoint]:

@@ -26,7 +26,7 @@ from lucos.disks.migration.incoming_disk import mirror_of
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.base import FILE as MIRROR_STATE
 from lucos.disks.mirrors.base import Base
-from lucos.disks.mirrors.local.chain import DISK, allocated_bytes, flushed_masks, read_chain
+from lucos.disks.mirrors.local.chain import DISK, Chain, allocated_bytes, flushed_masks, read_chain
 from lucos.disks.mirrors.local.masks import CLEAN
 from lucos.disks.nbd.faults import cause_of
 from lucos.disks.pools.layout import MOVING, in_all_pools, is_mounted, is_shared, link_of, name_of
@@ -260,7 +260,7 @@ class Inventory:
         # Last: the copy that a move left would look like the VM's disk if it was deleted meanwhile.
         if (mirror or not served) and not unavailable and not folder.exists:
             raise UnknownObject(f"no disk {name} is on this host")
-        seals = () if unavailable else tuple(folder.seals)
+        chain = Chain() if unavailable else folder.chain
         disk = LocalDisk(
             name,
             label.volume,
@@ -287,15 +287,15 @@ class Inventory:
             whole=content.whole,
             restored=bool(content.base and content.base.data_in == "pool"),
             scrub=UNSET
-            if unavailable or is_shared(record.pool)
-            else scrub_status(folder.path, frozenset(seals)),
+            if unavailable or (is_shared(record.pool) and not chain.damage)
+            else scrub_status(folder.path, chain),
             fetch_error=_fetch_error(mirror),
         )
         if record.pool:
             disk = replace(disk, pool_full=False)
             with suppress(OSError):  # the next list reports the pool
                 disk = self._with_pool(disk, record.pool, mirror)
-        if seals:
+        if seals := tuple(seal.id for seal in chain.seals):
             disk = self._with_seals(disk, seals)
         return disk, content.base
 

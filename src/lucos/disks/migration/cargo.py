@@ -34,6 +34,7 @@ from lucos.disks.guest.seals import Seals
 from lucos.disks.migration.crossing import check_space, write_range
 from lucos.disks.migration.frames import malformed
 from lucos.disks.mirrors import Mirror, MirrorSettings
+from lucos.disks.mirrors.local.damage import HEAD, Evidence
 from lucos.disks.mirrors.seals import recording
 from lucos.disks.replicas.choice import Policy
 from lucos.disks.state.record import DiskState
@@ -50,6 +51,7 @@ class _Reader(NamedTuple):
     chunk_bytes: int
     read_chunk: Callable[[int, memoryview], int]
     known_hashes: Callable[[int, int], list[bytes | None]]
+    damaged: tuple[int, ...] = ()
 
     def piece(self, index: int, size_bytes: int) -> bytes:
         begin, length = index * PIECE_BYTES, _length(index, size_bytes)
@@ -76,7 +78,9 @@ class CargoDisks:
             match step:
                 case Describe(content):
                     reader, nvram = self._reader(disk, content), self._nvram(disk, content)
-                    return CargoResult(0, {}, {}, reader.size_bytes, reader.chunk_bytes, nvram)
+                    return CargoResult(
+                        0, {}, {}, reader.size_bytes, reader.chunk_bytes, nvram, reader.damaged
+                    )
                 case Hash(content, size_bytes):
                     reader, indices = (
                         self._reader(disk, content),
@@ -96,8 +100,10 @@ class CargoDisks:
             stored = self._blobs.snapshot(self._version(content.image))
             return _Reader(stored.size_bytes, stored.chunk_bytes, stored.read_chunk, partial(_hashes, stored))
         mirror = self._disks.opened(disk)
-        state = mirror.seals.open(content.seal) if content.seal else mirror
-        return _Reader(state.size_bytes, mirror.local.chunk_bytes, state.read_chunk, state.known_hashes)
+        sealed = mirror.seals.open(content.seal, accept_damage=True) if content.seal else None
+        read = partial(sealed.read_chunk, salvage=True) if sealed else mirror.read_chunk
+        state, damaged = sealed or mirror, tuple(mirror.local.layers.chain.damage.get(content.seal, ()))
+        return _Reader(state.size_bytes, mirror.local.chunk_bytes, read, state.known_hashes, damaged)
 
     def _version(self, image: str) -> Version:
         with self._blobs.records.surely():
@@ -168,6 +174,8 @@ class CargoDisks:
         if not all(map(_is_bounded, step.nvram.values())):
             raise malformed("UEFI variables or a TPM state cannot be decompressed")
         self._disks.nvram.reset(disk, step.nvram, "")
+        with mirror.kept_open():
+            mirror.local.layers.mark({HEAD: dict.fromkeys(step.damaged, Evidence.FINAL)})
         if step.seal:
             self._disks.nvram.adopt(step.nvram, self._version(seal_image(step.seal)))
             mirror.seal(step.seal)

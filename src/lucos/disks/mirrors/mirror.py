@@ -306,7 +306,8 @@ class Mirror(LazyDisk):
         """Changes nothing. Raises `LucError`."""
         self.gather()
         with self._changing, recording():
-            return Revert(self, self._local, self._base.snapshot(), self.seals.open(seal))
+            # A revert that is on record must end, so `refuse_damaged` comes before that record.
+            return Revert(self, self._local, self._base.snapshot(), self.seals.open(seal, accept_damage=True))
 
     def revert(self, seal: str, progress: Callable[[int, int], object] = lambda *_: None) -> None:
         """Durably give the disk a seal's content, with zeros where it has grown since. All seals stay.

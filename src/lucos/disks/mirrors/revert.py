@@ -13,6 +13,7 @@ from lucos.common.plain import amount
 from lucos.disks.mirrors.lazy_disk import LazyDisk
 from lucos.disks.mirrors.local.blocks import WHOLE
 from lucos.disks.mirrors.local.copy import LocalCopy
+from lucos.disks.mirrors.local.damage import HEAD, Evidence
 from lucos.disks.mirrors.local.masks import CLEAN
 from lucos.disks.mirrors.sealed_disk import SealedDisk
 from lucos.disks.mirrors.transfer import FLUSH_BYTES
@@ -79,6 +80,18 @@ class Revert:
                     flushed_bytes = done_bytes
         with self._disk.kept_open():
             self._flush()
+            self._take_marks()
+
+    def _take_marks(self) -> None:
+        """The disk has the seal's damage now, and keeps its own only in chunks that it has not rewritten."""
+        with (layers := self._local.layers).lock:
+            own = layers.chain.damage.get(HEAD, {})
+            kept = {
+                chunk: it
+                for chunk, it in own.items()
+                if not (0 <= chunk < self._local.chunks and self._blocks[chunk])
+            }
+            layers.mark({HEAD: dict.fromkeys(self._sealed.marks, Evidence.SHARED) | kept})
 
     def _flush(self) -> None:
         self._disk.clear_all(self._holes, punch=True)

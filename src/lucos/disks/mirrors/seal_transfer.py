@@ -29,6 +29,7 @@ from lucos.common.atomic_files import sync_folder, write_durably
 from lucos.disks.mirrors.handover import Source, pack, unpack
 from lucos.disks.mirrors.local.chain import DISK, MODIFIED, Chain, Entry, Seal, layer_file, write_chain
 from lucos.disks.mirrors.local.copy import LocalCopy
+from lucos.disks.mirrors.local.damage import Damage, copied
 from lucos.disks.mirrors.local.layer import Layer
 from lucos.disks.mirrors.local.masks import DIRTY, ELSEWHERE
 from lucos.disks.mirrors.transfer import PAUSE_S, STREAMS_MAX, Throttle
@@ -54,6 +55,7 @@ class SealOffer(msgspec.Struct, frozen=True):
     seals: tuple[Seal, ...]
     chunks: bytes
     size_bytes: int
+    damage: Damage = {}
 
 
 @runtime_checkable
@@ -72,8 +74,11 @@ def offer_seals(local: LocalCopy, base: Version) -> SealOffer:
         flags |= int.from_bytes(unpack(bitmaps[seal.id], seal.base.chunks)[: local.chunks], "little")
     if any(seal.base.root != base.root for seal in seals):  # layers must list committed changes, too
         flags |= int.from_bytes(local.masks.blocks.flags(0, local.chunks), "little")
+    damage = {seal: copied(marks) for seal, marks in local.layers.chain.damage.items()}
     # Without any chunk, the new mirror would be whole before it has the seals.
-    return SealOffer(seals, pack((flags or 1).to_bytes(base.chunks, "little")), local.allocated_bytes())
+    return SealOffer(
+        seals, pack((flags or 1).to_bytes(base.chunks, "little")), local.allocated_bytes(), damage
+    )
 
 
 def read_bitmaps(local: LocalCopy) -> dict[str, bytes]:
@@ -116,7 +121,7 @@ def create_layers(offer: SealOffer, base: Version, folder: Path) -> None:
         with closing(Layer(folder, entry.number, base.size_bytes, base.chunks)) as layer:
             os.fsync(layer.fd)
     (folder / "states").write_bytes(bytes(base.chunks))
-    write_chain(folder, Chain(entries, entries[-1].number, next_chunk=0))
+    write_chain(folder, Chain(entries, entries[-1].number, next_chunk=0).with_damage(offer.damage))
 
 
 class SealTransfer:

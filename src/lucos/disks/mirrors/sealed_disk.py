@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import errno
+from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import compress, count
 
 from lucos.common.errors import LucError, OperationFailed
 from lucos.disks.mirrors.local.blocks import WHOLE, Blocks
+from lucos.disks.mirrors.local.chain import Entry
 from lucos.disks.mirrors.local.copy import LocalCopy
+from lucos.disks.mirrors.local.damage import ANY_CHUNK, Marks, refusal
 from lucos.disks.mirrors.local.layer import Layer
 from lucos.disks.mirrors.write_gate import Gate
 from lucos.images.blobs import Snapshot
@@ -20,17 +23,38 @@ class SealedDisk:
     """`modified` has a 1 for each chunk that may differ from `base`.
 
     Reads raise `LucError`, also once the seal is dropped or the mirror is closed. They store nothing.
+    A chunk that is marked as damaged is `Refused`, except with `accept_damage`.
     """
 
     def __init__(
-        self, local: LocalCopy, visitors: Gate, bitmap: int, base: Snapshot, modified: bytes
+        self,
+        local: LocalCopy,
+        visitors: Gate,
+        entry: Entry,
+        base: Snapshot,
+        modified: bytes,
+        *,
+        accept_damage: bool,
     ) -> None:
-        self._local, self._visitors, self._bitmap, self.snapshot = local, visitors, bitmap, base
+        assert entry.seal is not None
+        self._id, self._accept_damage = entry.seal.id, accept_damage
+        self._local, self._visitors, self._bitmap, self.snapshot = local, visitors, entry.bitmap, base
         self.base, self.modified = base.version, modified
         self.size_bytes, self.chunk_bytes = base.size_bytes, base.chunk_bytes
 
-    def read_chunk(self, index: int, into: memoryview) -> int:
-        """Read a whole chunk into the beginning of `into`, and return its size."""
+    @property
+    def marks(self) -> Marks:
+        return self._local.layers.chain.damage.get(self._id, {})
+
+    def read_chunk(self, index: int, into: memoryview, *, salvage: bool = False) -> int:
+        """Read a whole chunk into the beginning of `into`, and return its size.
+
+        With `salvage`, the unreadable blocks of a marked chunk are zeros, unless the disk still uses them.
+        """
+        is_marked = index in self.marks or ANY_CHUNK in self.marks
+        if is_marked and not self._accept_damage:
+            raise refusal()
+        gather = self._salvage if is_marked and salvage else self._local.layers.gather
         into = into[: self._size(index)]
         if index >= self._local.chunks:  # the blob has grown since the disk was opened
             return self.snapshot.read_chunk(index, into)
@@ -42,7 +66,7 @@ class SealedDisk:
             moves = layers.moves
             try:
                 with self._visitors.writing():
-                    read = partial(layers.gather, stack := self.stack(), into, index * self.chunk_bytes)
+                    read = partial(gather, stack := self.stack(), into, index * self.chunk_bytes)
                     self._local.repairing(index, read, stack)
             except OSError as error:
                 if moves == layers.moves:
@@ -51,6 +75,19 @@ class SealedDisk:
             self.stack()  # a merge may overwrite the layer as soon as its seal is dropped
             if moves == layers.moves:
                 return len(into)
+
+    def _salvage(self, stack: Sequence[Layer], buffer: memoryview, offset: int) -> int:
+        layers, chunk = self._local.layers, offset // self.chunk_bytes
+        for block, at, size_bytes in self._local.block_ranges(chunk, WHOLE):
+            part = buffer[at - offset :][:size_bytes]
+            try:
+                layers.gather(stack, part, at)
+            except OSError as error:
+                overwritten = any(it.blocks[chunk] >> block & 1 for it in layers.stack[len(stack) :])
+                if error.errno != errno.EIO or not overwritten:
+                    raise
+                part[:] = bytes(len(part))
+        return len(buffer)
 
     def known_hashes(self, first: int, count_max: int) -> list[bytes | None]:
         """The hashes of the chunks from `first` on, without reading them; None where unknown."""

@@ -28,6 +28,7 @@ from lucos.disks.mirrors.local.chain import (
 )
 from lucos.disks.mirrors.local.clone import clone_layers
 from lucos.disks.mirrors.local.copy import LocalCopy
+from lucos.disks.mirrors.local.damage import HEAD, Damage, refusal
 from lucos.disks.mirrors.local.merge import Merge, next_layer
 from lucos.disks.mirrors.local.merge_pace import MergePace, is_nearly_full
 from lucos.disks.mirrors.local.unflushed import Unflushed
@@ -105,12 +106,19 @@ class Seals:
         with self._changing():
             for at, seal in seals.items():
                 entries[at] = replace(entries[at], bitmap=bitmaps[seal.id])
-            layers.save(replace(layers.chain, entries=tuple(entries), next_chunk=None))
+            layers.save(replace(layers.chain, entries=tuple(entries), next_chunk=None).with_damage({}))
 
     def add(
-        self, seal: Seal, modified: Callable[[], bytes], sealed: Callable[[Seal, bytes], object] | None = None
+        self,
+        seal: Seal,
+        modified: Callable[[], bytes],
+        sealed: Callable[[Seal, bytes], object] | None = None,
+        damage: Damage | None = None,
     ) -> None:
-        """See `Mirror.seal`. `modified` returns the bitmap. The base must not change meanwhile."""
+        """See `Mirror.seal`. `modified` returns the bitmap. The base must not change meanwhile.
+
+        `damage` has the marks that arrive with a copy.
+        """
         layers = self._layers
         with self._changing():
             if layers.chain.position(seal.id) is not None:
@@ -123,12 +131,15 @@ class Seals:
                 self._base.state.logged = "layered"
             with next_layer(self._local, self._unflushed) as layer:
                 write_durably(layer_file(layers.folder, MODIFIED, layer.number), bitmap := modified())
-                layers.push(layer, Entry(layers.top.number, seal, layer.number))
+                inherited = layers.chain.damage.get(HEAD, {})
+                damage = {it: (damage or {}).get(it, {}) | inherited for it in (seal.id, HEAD)}
+                layers.push(layer, Entry(layers.top.number, seal, layer.number), damage)
                 if sealed:
                     sealed(seal, bitmap)
             self._merge_soon()
 
-    def open(self, seal: str) -> SealedDisk:
+    def open(self, seal: str, *, accept_damage: bool = False) -> SealedDisk:
+        """`accept_damage` is for reverts, and for copies that take the marks along."""
         with self._changing():
             entry = self._entry(seal)
             assert entry.seal is not None
@@ -139,13 +150,15 @@ class Seals:
                 raise OperationFailed(f"{path}: {error}") from None
         base, fetched = self._blobs.snapshot(entry.seal.base), self._blobs.fetched
         base = fetched.over(self._base.state.id, base) if fetched else base
-        return SealedDisk(self._local, self._visitors, entry.bitmap, base, modified)
+        return SealedDisk(self._local, self._visitors, entry, base, modified, accept_damage=accept_damage)
 
     def clone(self, seal: str, folder: Path) -> None:
         """Fill the empty `folder` of a new mirror, whose base has the data of the seal's base."""
         with self._cloning, self._merging, recording():
             try:
                 sealed = self.open(seal)
+                if sealed.marks:
+                    raise refusal()
                 clone_layers(self._local, sealed.stack(), folder)
                 write_durably(folder / "states", sealed.modified)
             finally:

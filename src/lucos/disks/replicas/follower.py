@@ -14,6 +14,7 @@ from lucos.common.errors import LucError
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.handover import pack
 from lucos.disks.mirrors.local.chain import Seal
+from lucos.disks.mirrors.local.damage import HEAD, Damage, copied
 from lucos.disks.nbd.core.channel import Channel
 from lucos.disks.pools.shared import proven
 from lucos.disks.replicas.bitmap import Bitmap
@@ -248,9 +249,8 @@ class Follower:
         dropped = self.seals - self.mirror.seals.expected
 
         def change() -> bytes:
-            return (
-                b"" if self.diskless else encode_change(Sealing(self.mirror.seals.expected, seal, modified))
-            )
+            sealing = Sealing(self.mirror.seals.expected, seal, modified, self._damage(seal) if seal else {})
+            return b"" if self.diskless else encode_change(sealing)
 
         def wait() -> bool:
             if answered := receipt():
@@ -261,6 +261,12 @@ class Follower:
 
         receipt = self.request(link, After.FLUSH if seal else After.ANSWER, change, patient=bool(seal))
         return wait
+
+    def _damage(self, seal: Seal) -> Damage:
+        """The marks of `HEAD` go with the newest seal, as all later ones inherit them."""
+        chain = self.mirror.local.layers.chain
+        is_newest = [it.id for it in chain.seals if not it.temporary][-1:] == [seal.id]
+        return {it: copied(chain.damage.get(it, {})) for it in ((seal.id, HEAD) if is_newest else (seal.id,))}
 
     def lose(self, link: Link, error: BaseException | None) -> None:
         """End a session, and mark its unconfirmed chunks in `behind`."""

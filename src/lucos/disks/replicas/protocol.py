@@ -11,6 +11,7 @@ import msgspec
 
 from lucos.disks.guest.folders import Label
 from lucos.disks.mirrors.local.chain import Seal
+from lucos.disks.mirrors.local.damage import Damage
 from lucos.disks.nbd.core.block_map import CHANGE as CHANGE
 from lucos.disks.pools.shared import Location
 from lucos.images.blobs import Version
@@ -97,6 +98,7 @@ class Sealing(msgspec.Struct, frozen=True):
     kept: frozenset[str]
     seal: Seal | None = None
     modified: bytes = b""
+    damage: Damage = {}
 
 
 @ready

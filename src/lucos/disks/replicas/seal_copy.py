@@ -72,7 +72,7 @@ class SealCopy(ChunkCopy):
         self, follower: Follower, link: Link, rate_bytes_s: float, seal: Seal, before: SealCopy | None
     ) -> None:
         super().__init__(follower, link, rate_bytes_s)
-        self.seal, self.disk = seal, self._mirror.seals.open(seal.id)
+        self.seal, self.disk = seal, self._mirror.seals.open(seal.id, accept_damage=True)
         self._changed = self._mirror.seals.changed(before.seal.id, seal.id) if before else None
         self._modified = self.disk.modified[: self._local.chunks].ljust(self._local.chunks, b"\0")
         self._modified_before = before.disk.modified if before and before.seal.base == seal.base else None
@@ -133,5 +133,5 @@ class SealCopy(ChunkCopy):
         """Zeros where the disk has grown since the seal."""
         data = memoryview(bytearray(self._local.chunk_bytes))
         if chunk < self.seal.base.chunks:
-            self.disk.read_chunk(chunk, data)
+            self.disk.read_chunk(chunk, data, salvage=True)
         return data[: self._local.size(chunk)]

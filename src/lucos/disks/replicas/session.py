@@ -210,7 +210,7 @@ class Session:
     def seal(self, sealing: Sealing) -> None:
         self.mirror.seals.keep_only({*sealing.kept, *self._undo})
         if sealing.seal:
-            self.mirror.seals.add(sealing.seal, lambda: sealing.modified)
+            self.mirror.seals.add(sealing.seal, lambda: sealing.modified, damage=sealing.damage)
 
 
 def receive_batch(session_of: Callable[[str], Session], connection: Connection, frame: Frame) -> None:

@@ -13,12 +13,10 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from lucos.disks.mirrors.local.chain import CHECKSUMS, layer_file
+from lucos.disks.mirrors.local.damage import HEAD
 from lucos.disks.mirrors.local.layer import Layer
 from lucos.disks.mirrors.local.layers import Layers
 from lucos.images.plain_file import reserved
-
-HEAD = ""
-"""In place of a seal's id: the disk as it is now."""
 
 
 class Span(NamedTuple):

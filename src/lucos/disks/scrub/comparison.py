@@ -7,6 +7,7 @@
    Without a checksum, only unreadable blocks are rewritten, and all other blocks must agree.
 5. Any other difference is reported, and both copies stay as they are, unless the user has the replica
    overwritten.
+6. What is left is marked in both copies, as the replica could have repaired it otherwise.
 """
 
 from __future__ import annotations
@@ -21,15 +22,25 @@ from lucos.common.errors import LucError, OperationFailed
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local.activity_log import UNSURE
 from lucos.disks.mirrors.local.blocks import BLOCKS
+from lucos.disks.mirrors.local.damage import ANY_CHUNK, HEAD, Evidence, in_copy
 from lucos.disks.pools.read_errors import note_repair
 from lucos.disks.replicas.follower import Follower
 from lucos.disks.replicas.link import Link
 from lucos.disks.replicas.protocol import After, Kind, RemoteReplica
 from lucos.disks.replicas.state import Known, State, read_state
 from lucos.disks.replication.roles import Replication
-from lucos.disks.scrub.checksums import HEAD
-from lucos.disks.scrub.protocol import Compare, Compared, Fetch, Fetched, ReplicaFailed, Rewrite, ScrubClient
+from lucos.disks.scrub.protocol import (
+    Compare,
+    Compared,
+    Fetch,
+    Fetched,
+    Mark,
+    ReplicaFailed,
+    Rewrite,
+    ScrubClient,
+)
 from lucos.disks.scrub.reader import DriveReader, Reading, checksum
+from lucos.disks.scrub.verdict import Verdict, judge, marked_chunks, marks_on, record
 from lucos.disks.state.guest_disk import GuestDisk
 
 BATCH_BYTES, BATCH_CHUNKS = 8 << 20, 1 << 16
@@ -84,8 +95,9 @@ class Comparison:
         self._reader.check()
         if self.in_sync and any(HEAD not in it for chunk, it in theirs.common.items() if chunk in mine):
             raise ReplicaFailed("its replica is no longer in sync")
-        read = sorted(chunk for chunk in {*mine, *theirs.damaged} if chunk < theirs.end)
-        return theirs.end, [chunk for chunk in read if self._problems(chunk, mine.get(chunk, {}), theirs)]
+        found = {it for it in {*mine, *theirs.damaged} if self._problems(it, mine.get(it, {}), theirs)}
+        found |= theirs.marked | marked_chunks(self._local.layers.chain.damage, first, end)
+        return theirs.end, sorted(chunk for chunk in found if chunk < theirs.end)
 
     def resolve(self, chunk: int) -> tuple[bool, Problems]:
         """Repair a chunk as far as possible. Returns whether any was repaired, and what is left."""
@@ -108,16 +120,35 @@ class Comparison:
                 problems = self._examine(chunk)
         return problems
 
-    def suspect_seals(self, chunk: int, problems: Problems) -> set[str]:
-        """The seals that may be wrong on this host. One without a checksum may share a damaged block."""
-        found = {seal for seal, host in problems if host in ("", self.node)}
-        doubted: set[tuple[int, bytes]] = set()
-        for seal, reading in self._reader.read(chunk).items():
-            if reading.is_damaged:
-                doubted.update(reading.blocks().items())
-            elif not (reading.expected or doubted.isdisjoint(reading.blocks().items())):
-                found.add(seal)
-        return found
+    def mark(self, chunk: int, problems: Problems, *, trust_disk: bool) -> None:
+        """Set and clear a chunk's marks. `trust_disk`: a user has decided disputes in its favour."""
+        mine, before = self._reader.read(chunk), marks_on(self._local.layers.chain.damage, chunk)
+        disputed = {seal for seal, host in problems if not host}
+        for seal, host in problems:
+            # The disk may be a copy of the replica's wrong data, with checksums of that.
+            if self._client and host == self._client.node and seal in mine:
+                theirs = self._client.ask(Fetch(chunk, seal), Fetched).reading
+                if theirs and not theirs.unreadable and mine[seal].digest(theirs.present) == theirs.actual:
+                    disputed.add(seal)
+        settled = {seal for seal in mine if trust_disk or (seal == HEAD and self.in_sync)}
+        self._record(chunk, judge(mine, before, disputed, settled))
+
+    def clear_overflow(self, *, trust_disk: bool) -> None:
+        """After a scrub without findings, a mark on `ANY_CHUNK` goes with the last other one of its seal."""
+        lasting = (Evidence.FINAL,) if trust_disk else (Evidence.FINAL, Evidence.DISPUTED)
+        damage, verdict = self._local.layers.chain.damage, Verdict()
+        for seal in (HEAD, *self._mirror.seals.lasting):
+            old = (marks := damage.get(seal, {})).get(ANY_CHUNK)
+            verdict[seal] = old if len(marks) > 1 or (seal != HEAD and old in lasting) else None
+        self._record(ANY_CHUNK, verdict)
+
+    def _record(self, chunk: int, verdict: Verdict) -> None:
+        with self._reader.kept_open():
+            record(self._local.layers, chunk, verdict)
+        if self._client:
+            self._client.ask(
+                Mark(chunk, {seal: in_copy(it) if it else None for seal, it in verdict.items()}), bool
+            )
 
     def _examine(self, chunk: int) -> Problems:
         for _ in range(TRIES):

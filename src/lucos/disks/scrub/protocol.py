@@ -17,13 +17,15 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from lucos.common.errors import LucError, Refused
+from lucos.disks.mirrors.local.damage import ANY_CHUNK, HEAD
 from lucos.disks.pools.read_errors import note_repair
 from lucos.disks.replicas.follower import FAILURES
 from lucos.disks.replicas.protocol import FLUSH_MAX_S, RemoteReplica, new_id
 from lucos.disks.replicas.secondaries import Secondaries
 from lucos.disks.replicas.session import FENCED, PARTIAL
-from lucos.disks.scrub.checksums import HEAD, Checksums
+from lucos.disks.scrub.checksums import Checksums
 from lucos.disks.scrub.reader import DriveReader, Reading
+from lucos.disks.scrub.verdict import Verdict, judge, marked_chunks, record
 from lucos.images.stores.chunk_server import Handler, handler
 from lucos.images.stores.requests import READ_BYTES
 from lucos.images.stores.wire import Connection, Frame, Op
@@ -51,6 +53,7 @@ class Compared(msgspec.Struct, frozen=True):
     end: int
     common: dict[int, dict[str, tuple[int, int]]] = {}
     damaged: dict[int, list[str]] = {}
+    marked: set[int] = set()
 
 
 @ready
@@ -78,7 +81,16 @@ class Rewrite(msgspec.Struct, frozen=True, tag=True):
     new_checksum: bool = False
 
 
-_REQUESTS = msgspec.msgpack.Decoder(Compare | Fetch | Rewrite)
+@ready
+class Mark(msgspec.Struct, frozen=True, tag=True):
+    """Replace the marks on a chunk by the disk's `verdict`, and the replica's own."""
+
+    chunk: int
+    verdict: Verdict
+
+
+_Request = Compare | Fetch | Rewrite | Mark
+_REQUESTS = msgspec.msgpack.Decoder(_Request)
 _tokens = WeakKeyDictionary[object, str]()
 
 
@@ -105,7 +117,7 @@ class ScrubClient:
         self._connection: Connection | None = None
         self._last: Future[bytearray] | None = None
 
-    def ask(self, request: Compare | Fetch | Rewrite, kind: type[T]) -> T:
+    def ask(self, request: _Request, kind: type[T]) -> T:
         """Raises `ReplicaFailed`. Release 0.4.0 hangs up."""
         self._last = answer = Future[bytearray]()
         Thread(target=self._exchange, args=(_pack(request), answer), name="scrub-ask", daemon=True).start()
@@ -141,18 +153,17 @@ class ScrubServer:
         self.handlers: dict[int, Handler] = {Op.REPLICA_SCRUB: handler(self._answer)}
 
     def _answer(self, frame: Frame, payload: bytearray) -> bytes:
-        request: Compare | Fetch | Rewrite = _REQUESTS.decode(_unpack(payload))
+        request: _Request = _REQUESTS.decode(_unpack(payload))
         if frame.key in self._moving():
             raise Refused("it is moving to another pool")
         return self._secondaries.in_owner(frame.key, partial(_perform, self._disks, frame.key, request))
 
 
-def _perform(
-    disks: Path, replica: str, request: Compare | Fetch | Rewrite, secondaries: Secondaries
-) -> bytes:
+def _perform(disks: Path, replica: str, request: _Request, secondaries: Secondaries) -> bytes:
     with secondaries.visited(replica) as (mirror, session):
         reader, token = DriveReader(mirror), _tokens.setdefault(session or mirror, new_id())
-        if (request.first if isinstance(request, Compare) else request.chunk) < 0:
+        lowest = ANY_CHUNK if isinstance(request, Mark) else 0
+        if (request.first if isinstance(request, Compare) else request.chunk) < lowest:
             raise Refused("a chunk is not in the disk")
         answer: Compared | Fetched | bool
         match request:
@@ -160,6 +171,10 @@ def _perform(
                 answer = _compare(secondaries, replica, reader, request)
             case Fetch():
                 answer = Fetched(_read(reader, request.chunk).get(request.seal), token)
+            case Mark(chunk, verdict):
+                own = {} if chunk == ANY_CHUNK else judge(_read(reader, chunk), {}, (), ())
+                record(mirror.local.layers, chunk, verdict | {seal: it for seal, it in own.items() if it})
+                answer = True
             case Rewrite():
                 if answer := request.token == token:
                     with mirror.local.layers.lock:
@@ -173,6 +188,7 @@ def _perform(
 
 def _compare(secondaries: Secondaries, replica: str, reader: DriveReader, request: Compare) -> Compared:
     local, until_s, answer = reader.mirror.local, monotonic() + ANSWER_S, Compared(request.end)
+    answer.marked.update(marked_chunks(local.layers.chain.damage, request.first, request.end))
     for chunk in range(request.first, min(request.end, local.chunks)):
         if not local.layers.present[chunk]:
             continue

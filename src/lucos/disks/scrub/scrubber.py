@@ -16,12 +16,13 @@ from lucos.disks.guest.folders import DiskFolder, disk_names
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local.blocks import PAGE_CHUNKS
 from lucos.disks.mirrors.local.chain import read_chain
+from lucos.disks.mirrors.local.damage import HEAD
 from lucos.disks.mirrors.mirror import MirrorSettings
 from lucos.disks.pools.layout import is_shared
 from lucos.disks.pools.switch import recover
 from lucos.disks.replicas.follower import FAILURES
 from lucos.disks.replicas.secondaries import Secondaries
-from lucos.disks.scrub.checksums import HEAD, Checksums
+from lucos.disks.scrub.checksums import Checksums
 from lucos.disks.scrub.comparison import Comparison, Problems
 from lucos.disks.scrub.protocol import POLL_S, ReplicaFailed
 from lucos.disks.scrub.reader import DriveReader
@@ -91,9 +92,7 @@ class Scrubs:
             requested = (folder.path / REQUESTED).exists()
             if requested or (not state.running and state.is_due(period_s)):
                 overwrite = requested and (folder.path / REQUESTED).read_bytes() == OVERWRITE
-                state.begin(
-                    Pass(mirror.local.chunks, overwrite_replica=overwrite, seals=mirror.seals.lasting)
-                )
+                state.running = Pass(mirror.local.chunks, overwrite_replica=overwrite)
                 with mirror.kept_open():
                     save(folder.path, state)
                     (folder.path / REQUESTED).unlink(missing_ok=True)
@@ -160,16 +159,19 @@ def _advance(comparison: Comparison, mirror: Mirror, run: Pass, pace: _Pace) -> 
                 problems = comparison.overwrite_replica(chunk, problems)
                 repaired |= not problems
             run.repaired_chunks += repaired
+            text = _describe(problems, chunk * mirror.local.chunk_bytes) if problems else ""
+            run.problem = run.problem or text  # first, as a full drive may refuse the marks
+            comparison.mark(chunk, problems, trust_disk=run.overwrite_replica)
             if problems:
-                run.suspects |= comparison.suspect_seals(chunk, problems)
-                text = _describe(problems, chunk * mirror.local.chunk_bytes)
-                run.damaged_chunks, run.problem = run.damaged_chunks + 1, run.problem or text
+                run.damaged_chunks += 1
                 run.needs_replica |= any(host != comparison.node for _, host in problems)
                 if run.damaged_chunks <= LOGGED_MAX:
                     log.error(
                         "%s: %s; seals: %s", mirror.local.folder, text, [it for it, _ in problems if it]
                     )
             run.cursor = chunk + 1
+        if end >= run.chunks and not run.damaged_chunks:
+            comparison.clear_overflow(trust_disk=run.overwrite_replica)
         run.cursor = end
         if not pace.rest():
             return

@@ -11,7 +11,7 @@ import msgspec
 from lucos.actors.disks import ScrubStatus
 from lucos.common.atomic_files import write_durably
 from lucos.common.plain import counted
-from lucos.disks.scrub.checksums import HEAD
+from lucos.disks.mirrors.local.chain import Chain
 from lucos.model.ready import ready
 
 FILE = "scrub.json"
@@ -34,14 +34,6 @@ class Pass(msgspec.Struct):
     uncompared: bool = False
     ended_s: float = 0.0
     overwrite_replica: bool = False
-    seals: frozenset[str] = frozenset()
-    """The disk's seals when the scrub began."""
-    suspects: frozenset[str] = frozenset()
-    """The seals, and `HEAD`, that may have wrong data on this host."""
-
-    def damaged_seals(self, seals: frozenset[str]) -> frozenset[str]:
-        """A later seal inherits the damage of `HEAD`."""
-        return seals & self.suspects | (seals - self.seals if HEAD in self.suspects else frozenset())
 
 
 @ready
@@ -65,15 +57,9 @@ class ScrubState(msgspec.Struct):
         since_s, wait_s = (self.last.ended_s, period_s) if self.last.ended_s else (self.seen_s, DAY_S)
         return bool(period_s) and abs(time.time() - since_s) >= wait_s
 
-    def begin(self, new: Pass) -> None:
-        if self.running:
-            self.last.suspects |= self.running.damaged_seals(new.seals)
-        self.running = new
-
     def finish(self, done: Pass) -> None:
         if done.uncompared and self.last.needs_replica:
             done.needs_replica = True
-            done.suspects |= self.last.damaged_seals(done.seals | {HEAD})
             if not done.damaged_chunks:
                 done.damaged_chunks, done.problem = self.last.damaged_chunks, self.last.problem
         done.ended_s, self.last, self.running, self.failures = time.time(), done, None, 0
@@ -90,7 +76,7 @@ def save(folder: Path, state: ScrubState) -> None:
     write_durably(folder / FILE, msgspec.json.encode(state))
 
 
-def scrub_status(folder: Path, seals: frozenset[str] = frozenset()) -> ScrubStatus:
+def scrub_status(folder: Path, chain: Chain) -> ScrubStatus:
     requested, state = os.path.exists(folder / REQUESTED), load(folder)
     running, last = state.running, state.last
     progress = "queued" if requested else f"{100 * running.cursor // running.chunks} %" if running else ""
@@ -99,5 +85,8 @@ def scrub_status(folder: Path, seals: frozenset[str] = frozenset()) -> ScrubStat
     damage = running.problem if running else ""
     if last.damaged_chunks:
         damage = f"{last.problem} ({counted(last.damaged_chunks, 'chunk')} in all)"
-    damaged = sorted(last.damaged_seals(seals) | (running or last).damaged_seals(seals))
+    damaged = sorted(chain.lasting & chain.damage.keys())
+    if chain.damage and not damage:
+        where = counted(len(damaged), "checkpoint") if damaged else "its data"
+        damage = f"an earlier scrub has found damage in {where}"
     return ScrubStatus(last.ended_s, progress, damage, last.repaired_chunks, last.uncompared, tuple(damaged))

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import Meta
 
 from lucos.actors import Ask, Reminder
-from lucos.actors.cargo import Fill, NvramFiles
+from lucos.actors.cargo import DamagedChunks, Fill, NvramFiles
 from lucos.actors.message import Fallible
 from lucos.environments.backups.inheritance import Ancestry
 from lucos.environments.backups.records import TagSchedule
@@ -71,6 +71,7 @@ class Close(msgspec.Struct, frozen=True, tag=True):
     nvram: NvramFiles
     state: _Name
     standalone: bool
+    damaged: DamagedChunks = ()
 
 
 class Deliver(msgspec.Struct, frozen=True, tag=True):

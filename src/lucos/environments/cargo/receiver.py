@@ -257,7 +257,7 @@ class _Receiver:
         volume = self._opened(lineage := await change(self._calls, request.volume, with_seal), request.disk)
         if seal := next((it.id for it in volume.seals if state and it.copy_of == state), ""):
             await change_image(self._calls, ImageTask(Verb.SEAL, seal_image(seal), volume.image))
-        await self._step(volume, Finish(request.token, request.nvram, seal))
+        await self._step(volume, Finish(request.token, request.nvram, seal, request.damaged))
         await check(self._calls, [lineage], self._ctx.gone)
 
     async def deliver(self, request: Deliver) -> None:

@@ -48,7 +48,6 @@ from lucos.environments.waiting.queue import Occupied
 from lucos.environments.workflows.disks.boot_swap import retire_for_restore, swapped_since
 from lucos.environments.workflows.disks.memory_space import check_memory_fits
 from lucos.environments.workflows.disks.sealing import (
-    check_undamaged,
     copy_reverted,
     lost_hosts,
     rescue_seals,
@@ -87,7 +86,7 @@ from lucos.resources import ownership
 from lucos.volumes.lineage import Lineage, Volume, Why, display_name
 from lucos.volumes.moves import DiskChanged, copy_seal
 from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_named, with_replicas
-from lucos.volumes.reverts import recover_seal, revert_in_place, wait_reverted
+from lucos.volumes.reverts import recover_seal, refuse_damaged, revert_in_place, wait_reverted
 from lucos.volumes.seals import is_abandoned, local_seals, promote_replica, stale_holder
 from lucos.volumes.transfers import held_disks, notify
 
@@ -110,7 +109,8 @@ async def restore(ctx: TrackerContext, request: RestoreVe) -> tuple[Outcome, ...
             trashed = await _in_trash(ctx, asked_of, chosen, local)
             local |= {volume: it.hosts[0] for volume, it in trashed.items()}
             if not (request.force or _has_begun(asked_of, chosen.number)):
-                await check_undamaged(ctx, seals_of(chosen.disks), trashed)
+                wanted = seals_of(chosen.disks)  # `_in_place` has had their hosts report
+                refuse_damaged(await read_named(ctx.calls, wanted), wanted)
             await lock.during_copy(_upload(ctx, chosen, {*seals.values()} - local.keys()))
             stored |= seals.keys()
         survey = await ctx.survey()

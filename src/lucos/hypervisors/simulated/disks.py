@@ -158,6 +158,7 @@ class Disks:
         self._store = store
         self._settings = settings
         self.hosts: list[Host] = []
+        self._damaged: set[str] = set()  # seals, with all their copies
         self.on: dict[Host, dict[str, HostDisk]] = {}
         self.full: set[str] = set()
         self.drive_mib: dict[str, int] = {}
@@ -445,7 +446,9 @@ class Disks:
             whole=disk.source is None,
             fetch_error="its former host is out of reach" if self._missed(disk) else "",
             untold=disk.untold,
-            scrub=disk.scrub,
+            scrub=msgspec.structs.replace(
+                disk.scrub, damaged_seals=tuple(it for it in disk.seals if it in self._damaged)
+            ),
             restored=disk.saved.image == IN_POOL,
             replicated=disk.replicated,
             replica=replica.host.name if replica else "",
@@ -521,8 +524,8 @@ class Disks:
 
     def scrub(self, host: Host, name: str) -> None:
         disk = self.find(host, name)
-        seals = tuple(disk.seals) if disk.damage else ()
-        disk.scrub = ScrubStatus(self._simulation.now_s, damage=disk.damage, damaged_seals=seals)
+        self._damaged = self._damaged | {*disk.seals} if disk.damage else self._damaged - {*disk.seals}
+        disk.scrub = ScrubStatus(self._simulation.now_s, damage=disk.damage)
 
     def reclaim(self, host: Host, name: str, former: str) -> None:
         if name in self.on.get(host, {}):
@@ -655,6 +658,9 @@ class Disks:
 
         needs_store = order.upload and (store.awaits(seal) or not store.answers(host))
         data = disk.seals[seal].data if disk and seal in disk.seals and needs_store else None
+        if data and seal in self._damaged:
+            then(Refused("a scrub has found damage in its data"))
+            return
         is_duplicate = disk and data and disk.sent and data.same(disk.sent) and store.answers(host)
         self.upload([disk] if disk and data and not is_duplicate else [], tell, uploaded)
 

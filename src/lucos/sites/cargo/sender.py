@@ -97,11 +97,11 @@ class VolumeSender:
             what = f"checkpoint {states.index(state) + 1} of {len(states)}"
             close = await self._copy(place, largest, what, current=largest is shape)
             seal = lineage.seals.get(seal_of(state))
-            await self._channel.ask(close(about.nvram, state, bool(seal and seal.standalone)))
+            await self._channel.ask(close(about.nvram, state, bool(seal and seal.standalone), about.damaged))
         if not (load.stopped and present):
             return ""
         close = await self._copy(present, shape, "its data", current=True)
-        await self._channel.ask(close(shape.nvram, "", False))
+        await self._channel.ask(close(shape.nvram, "", False, shape.damaged))
         now = (await self._reported()).current or volume
         if _data_of(now) != _data_of(volume):
             raise Refused(f"{display_name(load.name)} has changed during its copy", hint="try again")

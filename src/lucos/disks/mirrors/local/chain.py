@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from lucos.common.atomic_files import rename_durably, write_durably
 from lucos.common.cephfs import sync_size
 from lucos.common.errors import OperationFailed
+from lucos.disks.mirrors.local.damage import HEAD, Damage
 from lucos.images.blobs import Version
 from lucos.images.plain_file import stored_bytes
 from lucos.model.ready import ready
@@ -77,6 +78,7 @@ class Chain(msgspec.Struct, frozen=True):
     evicted: tuple[str, ...] = ()
     linked: bool = False
     next_chunk: int | None = None
+    damage: Damage = {}
 
     @property
     def incoming(self) -> frozenset[str]:
@@ -108,7 +110,12 @@ class Chain(msgspec.Struct, frozen=True):
 
     def with_entries(self, entries: Iterable[Entry]) -> Chain:
         after = replace(self, entries=tuple(entries))
-        return replace(after, released=self.released | (self.bases - after.bases))
+        return replace(after, released=self.released | (self.bases - after.bases)).with_damage({})
+
+    def with_damage(self, changes: Damage) -> Chain:
+        known = {HEAD, *self.incoming, *(seal.id for seal in self.seals)}
+        damage = {seal: marks for seal, marks in (self.damage | changes).items() if marks and seal in known}
+        return replace(self, damage=damage)
 
     def without(self, seal: str) -> Chain:
         return self.with_entries(

@@ -30,6 +30,7 @@ from lucos.disks.mirrors.local.chain import (
     read_chain,
     write_chain,
 )
+from lucos.disks.mirrors.local.damage import Damage
 from lucos.disks.mirrors.local.layer import Layer
 from lucos.disks.pools.layout import shared_pool_of
 from lucos.images.disk import Extent
@@ -176,10 +177,11 @@ class Layers:
             raise
         return layer
 
-    def push(self, layer: Layer, ended: Entry) -> None:
+    def push(self, layer: Layer, ended: Entry, damage: Damage | None = None) -> None:
         """Make `layer` the top. `ended` is the new entry of the former top."""
         entries = *self.chain.entries[:-1], ended, Entry(layer.number)
-        self._write(chain := msgspec.structs.replace(self.chain, entries=entries, last_number=layer.number))
+        chain = msgspec.structs.replace(self.chain, entries=entries, last_number=layer.number)
+        self._write(chain := chain.with_damage(damage or {}))
         if self.is_flat:
             self.top.blocks = self.present.copy()
         os.dup2(layer.fd, self.fd, inheritable=False)
@@ -205,6 +207,12 @@ class Layers:
         self._write(chain)
         self._set(chain, self.stack)
         self.sync()
+
+    def mark(self, damage: Damage) -> None:
+        """Durably replace the marks of these seals."""
+        with self.lock:
+            if (chain := self.chain.with_damage(damage)) != self.chain:
+                self.save(chain)
 
     def sync(self) -> None:
         """Raise `OSError` unless the chain is durable."""

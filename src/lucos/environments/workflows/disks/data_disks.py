@@ -49,7 +49,7 @@ from lucos.environments.records.disk_claims import (
 from lucos.environments.records.ves import amend
 from lucos.environments.waiting.obstacles import check_no_checkpoint, check_still
 from lucos.environments.workflows.disks.origins import store_new_disks, store_origins
-from lucos.environments.workflows.disks.sealing import Sealing, check_undamaged, keeps_seals, revertible
+from lucos.environments.workflows.disks.sealing import Sealing, keeps_seals, revertible
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.terminate import check_ended
 from lucos.model import DataDisk, Outcome, VirtualEnvironment, VmSpec
@@ -65,7 +65,7 @@ from lucos.volumes.lineage import Lineage, Why
 from lucos.volumes.moves import secure
 from lucos.volumes.records import change, finish_tasks, read_lineage, read_named
 from lucos.volumes.records import look_up as look_up_images
-from lucos.volumes.reverts import revert_in_place
+from lucos.volumes.reverts import refuse_damaged, revert_in_place
 from lucos.volumes.safety import store_hint
 from lucos.volumes.seals import delete_seals, find_seals, park_seals, seal_stopped
 from lucos.volumes.transfers import store_images, wait_stored
@@ -349,10 +349,10 @@ async def _revert(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
 async def _revert_in_pool(ctx: TrackerContext, disk: DataDisk, image: str, *, force: bool) -> bool:
     """The replaced data stays a snapshot, as in the store."""
     seal = min(await find_seals(ctx.calls, [image]), default="")
-    if seal and not force:
-        await check_undamaged(ctx, {disk.kept: seal}, {})
     async with Sealing(ctx, "before a restore", temporary=False) as sealing:
         is_local = seal and sealing.upgraded and await revertible(ctx, {disk.kept: seal}, must_fit=True)
+        if is_local and not force:
+            refuse_damaged(await read_named(ctx.calls, [disk.kept]), {disk.kept: seal})
         if not (is_local and await _seal_unused(ctx, disk, sealing)):
             return False
     return await revert_in_place(ctx.world, ctx.calls, disk.kept, seal, Why.RESTORE)

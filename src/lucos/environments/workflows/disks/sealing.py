@@ -31,7 +31,7 @@ from lucos.volumes.lineage import Lineage, Seal, Volume, display_name
 from lucos.volumes.memories import delete_memories
 from lucos.volumes.moves import DiskChanged, copy_seal, secure
 from lucos.volumes.records import AT_ONCE, change, read_lineage, read_named
-from lucos.volumes.reverts import fitting, refuse_damaged, revert_need
+from lucos.volumes.reverts import fitting, revert_need
 from lucos.volumes.seals import (
     add_seal,
     change_seals,
@@ -118,20 +118,6 @@ async def revertible(
         hint = "luc trash purge and luc checkpoint rm free space; luc migrate and luc set --pool move a VM"
         raise Refused(why, hint=hint)
     return {name: hosts[name] for name in fitting(needs)}
-
-
-async def check_undamaged(
-    ctx: TrackerContext, seals: Mapping[str, str], trashed: Mapping[str, Volume]
-) -> None:
-    """Refuse the `seals` that a scrub has found damaged. `trashed` is as for `revertible`."""
-
-    async def ask(name: str, lineage: Lineage) -> None:
-        volume = trashed.get(name, lineage.current)
-        reachable = volume and volume.hosts and volume.hosts[-1] not in ctx.gone
-        if volume and reachable and (disk := await local_disk(ctx.calls, lineage, volume)):
-            refuse_damaged(disk, seals[name])
-
-    await together([partial(ask, *each) for each in (await read_named(ctx.calls, seals)).items()], AT_ONCE)
 
 
 async def copy_reverted(ctx: TrackerContext, names: Collection[str]) -> None:
