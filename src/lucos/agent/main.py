@@ -15,9 +15,10 @@ import msgspec
 from lucos.actors.process import set_up_process
 from lucos.api.errors import clear_ending, write_ending
 from lucos.common.errors import LucError, OperationFailed
-from lucos.common.memory_usage import start_heap_trimming
+from lucos.common.housekeeping import start_housekeeping
 from lucos.common.thread_pool import ThreadPool
 from lucos.control.config import AgentConfig
+from lucos.registry.encoding import clear_document_cache
 
 # The agent's supervisor kills it 15 s after asking it to stop.
 STOPPING_S = 12.0
@@ -99,7 +100,7 @@ def _stop_in_time(code: int) -> threading.Timer:
 def run(config: AgentConfig) -> None:
     """Run the agent until SIGTERM or SIGINT; raises classes of lucos.common.errors when it cannot."""
     set_up_process()
-    start_heap_trimming()
+    start_housekeeping(clear_document_cache)
     _set_up_logs(config.agent.log)
     try:
         asyncio.run(_serve(config))

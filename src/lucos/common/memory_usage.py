@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import ctypes
 import sys
-import time
 from contextlib import suppress
 from pathlib import Path
-from threading import Thread
 
-TRIM_S = 60.0
-_M_ARENA_MAX = -8
 _MADV_COLLAPSE = 25
 _HUGE = 2**21
 
@@ -30,23 +26,6 @@ def use_huge_pages() -> None:
                 begin, end = (int(edge, 16) for edge in span.split(b"-"))
                 for page in range(-(-begin // _HUGE), end // _HUGE):
                     madvise(ctypes.c_void_p(page * _HUGE), ctypes.c_size_t(_HUGE), _MADV_COLLAPSE)
-
-
-def start_heap_trimming() -> None:
-    """Return freed memory to the system every `TRIM_S`. Call this before any thread starts.
-
-    All threads then share one malloc arena, because glibc keeps megabytes at the end of each further one.
-    """
-    libc = ctypes.CDLL(None)
-
-    def trim() -> None:
-        while True:
-            time.sleep(TRIM_S)
-            libc.malloc_trim(ctypes.c_size_t(0))
-
-    if hasattr(libc, "malloc_trim"):
-        libc.mallopt(_M_ARENA_MAX, 1)
-        Thread(target=trim, name="trim", daemon=True).start()
 
 
 def peak_rss_mb() -> float | None:

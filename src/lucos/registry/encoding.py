@@ -57,6 +57,11 @@ def _document(value: bytes, kind: Any) -> Any:
     return from_json(value, kind)
 
 
+def clear_document_cache() -> None:
+    """Each write of a record leaves its former version in the cache."""
+    _document.cache_clear()
+
+
 def record_of(reply: RegistryReply | None, key: str) -> Record | None:
     """The record with exactly this key. A reply to `RegistryGet` has all keys with that prefix."""
     return next((r for r in reply.records if r.key == key), None) if reply else None

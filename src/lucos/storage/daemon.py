@@ -15,7 +15,7 @@ import msgspec
 
 from lucos.actors.disks import FetchReport
 from lucos.actors.process import set_up_process, termination_event
-from lucos.common.memory_usage import start_heap_trimming
+from lucos.common.housekeeping import start_housekeeping
 from lucos.disks.guest.cds import Cds
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.guest.image_tasks import ImageTasks
@@ -314,6 +314,6 @@ def main() -> None:
     _begin_log()
     set_up_process()
     with closing(ForkServer()) as forks:
-        start_heap_trimming()
+        start_housekeeping()
         ended = termination_event()
         serve(read_settings(sys.argv[1]), ended, int(os.environ.pop(PREDECESSOR, 0)), forks)

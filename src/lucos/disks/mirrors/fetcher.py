@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from threading import Condition, Lock, Thread, current_thread
 from time import monotonic
 
+from lucos.common.housekeeping import IdlePool
+
 THREADS_MAX = 16
 """A chunk that many hosts want passes through several of them. This many in flight keep a link busy."""
 THREADS_NEAR = 2
@@ -68,7 +70,7 @@ class Fetcher:
         self._fetch = fetch
         self._chunk_bytes = chunk_bytes
         self._threads_max = max(1, min(THREADS_MAX, BUFFERS_BYTES // chunk_bytes))
-        self._buffers: deque[memoryview] = deque(maxlen=self._threads_max)
+        self._buffers = IdlePool[memoryview](self._threads_max)
         self._changed = Condition()
         self._running: dict[int, _Fetch] = {}
         self._urgent: deque[int] = deque()
@@ -137,7 +139,7 @@ class Fetcher:
             if other.errno:
                 raise OSError(other.errno, os.strerror(other.errno)) from other.cause
             waited = True  # and look again: a failed flush may have lost the chunk since that fetch
-        buffer = self._buffers.pop() if self._buffers else memoryview(bytearray(self._chunk_bytes))
+        buffer = self._buffers.take() or memoryview(bytearray(self._chunk_bytes))
         begun_s = monotonic()
         try:
             return self._fetch(chunk, buffer)
@@ -147,7 +149,7 @@ class Fetcher:
             own.cause = error
             raise
         finally:
-            self._buffers.append(buffer)
+            self._buffers.put(buffer)
             with self._changed:
                 if not waited:
                     self.usual_s += (monotonic() - begun_s - self.usual_s) / 8

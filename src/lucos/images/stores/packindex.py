@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import quote
 
+from lucos.common import housekeeping
 from lucos.common.atomic_files import sync_folder
 from lucos.common.file_locks import try_lock
 from lucos.common.retries import Attempts
@@ -195,6 +196,7 @@ class Index:
         self._folder = folder
         self._path = f"{folder}/index.db"
         self._idle: deque[Tables] = deque()
+        housekeeping.register(self)
 
     def read(self, work: Callable[[Tables], Result]) -> Result:
         """Run a read-only query. Works on a full or read-only drive too."""
@@ -289,6 +291,21 @@ class Index:
         with suppress(IndexError):
             while True:
                 self._idle.pop().close()
+
+    def sweep(self) -> None:
+        """Shrink to one connection. That one stays, as connecting on a full drive uses up the reserve.
+
+        SQLite closes no descriptor of a database until the process has closed its last connection to it.
+        """
+        if len(self._idle) <= 1:
+            return
+        indexes = (it for it in housekeeping.registered() if isinstance(it, Index))
+        connected = [it for it in indexes if it._path == self._path and it._idle]
+        for index in connected:
+            index.close()
+        for index in connected:
+            with suppress(OSError):
+                index._use(Tables.state)
 
     def _use(self, work: Callable[[Tables], Result]) -> Result:
         inode, tables = _inode(self._path), None

@@ -7,9 +7,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from queue import LifoQueue
+from threading import Semaphore
 from typing import TYPE_CHECKING
 
 from lucos.actors.ports import Record, RecordChange, RegistryDelete, RegistryGet, RegistryPut, RegistryReply
+from lucos.common.housekeeping import IdlePool
 from lucos.common.retries import Attempts
 from lucos.images.stores.base import Data, Entry, NoObject, RecordLister, StoreAway, Transaction
 from lucos.registry.client import overwrite_blocking
@@ -41,10 +43,11 @@ class RegistryStore(RecordLister):
 
     def __init__(self, name: str, connect: Callable[[], Connection]) -> None:
         self.name = name
-        self._ways: LifoQueue[tuple[Connection, ThreadPoolExecutor]] = LifoQueue()
+        self._turns = Semaphore(CONNECTIONS)
+        self._idle = IdlePool(CONNECTIONS, self._disconnect)
+        self._disconnected: LifoQueue[Connection] = LifoQueue()
         for _ in range(CONNECTIONS):
-            # Each connection is used from one thread only.
-            self._ways.put((connect(), ThreadPoolExecutor(1, thread_name_prefix="records")))
+            self._disconnected.put(connect())
 
     def put(self, objects: Iterable[tuple[str, Data]]) -> None:
         for key, data in objects:
@@ -110,9 +113,27 @@ class RegistryStore(RecordLister):
 
     def close(self) -> None:
         for _ in range(CONNECTIONS):
-            connection, thread = self._ways.get()
-            thread.submit(connection.close).result()
-            thread.shutdown()
+            self._turns.acquire()
+        self._idle.clear()
+
+    def _disconnect(self, way: tuple[Connection, ThreadPoolExecutor]) -> None:
+        """The connection reopens at its next request."""
+        connection, thread = way
+        try:
+            with thread:
+                thread.submit(connection.close).result()
+        finally:
+            self._disconnected.put(connection)
+
+    def _send(self, request: Request) -> RegistryReply:
+        """An open connection is used from one thread only."""
+        with self._turns:
+            way = self._idle.take() or (self._disconnected.get(), ThreadPoolExecutor(1, "records"))
+            connection, thread = way
+            try:
+                return thread.submit(connection.answer, request, time.monotonic() + ANSWER_S).result()
+            finally:
+                self._idle.put(way)
 
     def _under(self, prefix: str, *, keys_only: bool = False) -> dict[str, bytes]:
         found = self._try(RegistryGet(0, IMAGE_RECORDS.key(prefix), keys_only))[0].records
@@ -127,11 +148,7 @@ class RegistryStore(RecordLister):
     def _try(self, request: Request) -> tuple[RegistryReply, bool]:
         """Send a request. Also returns whether an earlier attempt may have applied. Raises `StoreAway`."""
         for attempt in Attempts(PAUSE_S, GIVE_UP_S):
-            connection, thread = self._ways.get()
-            try:
-                reply = thread.submit(connection.answer, request, time.monotonic() + ANSWER_S).result()
-            finally:
-                self._ways.put((connection, thread))
+            reply = self._send(request)
             if not reply.error:
                 return reply, attempt > 0
             if isinstance(request, RegistryGet):

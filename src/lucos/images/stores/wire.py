@@ -13,7 +13,6 @@ import socket
 import ssl
 import struct
 import time
-from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from enum import IntEnum
@@ -24,6 +23,7 @@ import msgspec
 
 from lucos.common.connections import tcp_info
 from lucos.common.errors import InputError
+from lucos.common.housekeeping import IdlePool
 from lucos.images.stores.base import Data, NoObject, StoreAway, StoreFailed, StoreFull
 from lucos.images.stores.outages import attempt
 
@@ -342,7 +342,7 @@ class Dialler:
         self._context = certificates.context(ssl.Purpose.SERVER_AUTH) if certificates else None
         self._first = timeouts
         self._retry = Timeouts(*(RETRY_FACTOR * each_s for each_s in msgspec.structs.astuple(timeouts)))
-        self._kept: deque[Connection] = deque()
+        self._kept = IdlePool(self.KEPT, Connection.close, self.IDLE_S)
 
     @property
     def _timeouts(self) -> Timeouts:
@@ -364,21 +364,16 @@ class Dialler:
         self._keep(connection)
 
     def close(self) -> None:
-        while self._kept:
-            self._kept.pop().close()
+        self._kept.clear()
 
     def _keep(self, connection: Connection) -> None:
-        connection.used_s = time.monotonic()
         connection.watch(False)
-        if len(self._kept) < self.KEPT:
-            self._kept.append(connection)
-        else:
-            connection.close()
+        self._kept.put(connection)
 
     def _take(self) -> Connection | None:
-        while self._kept:
-            connection = self._kept.pop()
-            if connection.idle() and time.monotonic() - connection.used_s < self.IDLE_S:
+        self._kept.sweep()  # commands have no housekeeping
+        while connection := self._kept.take():
+            if connection.idle():
                 connection.watch(True, self._timeouts.dead_s)
                 return connection
             connection.close()

@@ -12,7 +12,6 @@ import pickle
 import socket
 import struct
 import traceback
-from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -22,6 +21,7 @@ from typing import Any, TypeVar, cast
 
 from lucos.common.errors import LucError
 from lucos.common.frames import Framing
+from lucos.common.housekeeping import IdlePool
 from lucos.images.stores.base import NoObject
 
 IDLE_CONNECTIONS = 4
@@ -42,7 +42,7 @@ class Link:
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
-        self._idle: deque[socket.socket] = deque()
+        self._idle = IdlePool[socket.socket](IDLE_CONNECTIONS, socket.socket.close)
         self._threads: list[Thread] = []
 
     def proxy(self, _kind: type[T], timeout_s: float | None = None) -> T:
@@ -60,10 +60,7 @@ class Link:
             if connection:
                 connection.close()
             raise LinkLost(f"{method}: {lost}") from None
-        if len(self._idle) < IDLE_CONNECTIONS:
-            self._idle.append(connection)
-        else:
-            connection.close()
+        self._idle.put(connection)
         if error:
             raise error
         return result
@@ -94,13 +91,11 @@ class Link:
         for thread in self._threads:
             thread.join()
         self._sock.close()
-        with suppress(IndexError):
-            while True:
-                self._idle.pop().close()
+        self._idle.clear()
 
     def _connection(self) -> socket.socket:
-        with suppress(IndexError):
-            return self._idle.pop()
+        if connection := self._idle.take():
+            return connection
         ours, theirs = socket.socketpair()
         with ours, theirs:
             self.pass_socket(theirs, None)

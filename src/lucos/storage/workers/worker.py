@@ -13,6 +13,7 @@ from typing import cast
 from lucos.actors.process import termination_event
 from lucos.common.child_processes import avoid_vfork
 from lucos.common.errors import LucError
+from lucos.common.housekeeping import start_housekeeping
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.guest.inventory import Inventory
 from lucos.disks.nbd.handshake import Negotiation
@@ -42,6 +43,7 @@ log = logging.getLogger(__name__)
 
 def run_worker(sock: socket.socket) -> None:
     """Serve until SIGTERM."""
+    start_housekeeping()
     ended = termination_event()
     avoid_vfork()
     Worker(Link(sock)).run(ended)

@@ -20,6 +20,7 @@ from threading import Lock
 from blake3 import blake3
 
 from lucos.common.errors import OperationFailed
+from lucos.common.housekeeping import IdlePool
 from lucos.disks.mirrors.local.copy import LocalCopy
 from lucos.disks.mirrors.local.layer import Words
 from lucos.disks.mirrors.local.masks import WHOLE
@@ -33,7 +34,7 @@ BYTES_MAX = 1 << 20
 """Limit on the bytes copied per flush. Larger flushes get no copies, which would be too slow."""
 WRITES_MAX = 256
 
-_buffers: deque[bytearray] = deque(maxlen=8)
+_buffers = IdlePool[bytearray](8)
 """A pool of buffers: allocating memory costs more than the copy."""
 
 
@@ -64,7 +65,7 @@ class Kept:
         )
         if sum(end - begin for begin, end in ranges) > BYTES_MAX:
             return
-        buffer = _buffers.pop() if _buffers else bytearray(BYTES_MAX)
+        buffer = _buffers.take() or bytearray(BYTES_MAX)
         places, at = {}, 0
         for begin, end in ranges:
             os.preadv(local.fd, [memoryview(buffer)[at : at + end - begin]], begin)
@@ -100,7 +101,7 @@ class Kept:
 
     def forget(self) -> None:
         if self.notes:
-            _buffers.append(self._buffer)
+            _buffers.put(self._buffer)
             self._buffer, self._places, self.notes = bytearray(), {}, 0
 
 
