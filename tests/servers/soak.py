@@ -5,29 +5,34 @@
 3. After ten minutes the sites rest, and their use of resources becomes the baseline.
 4. From then on, faults also kill processes, but only on two hosts. Any other restart fails the run.
 5. At the end the sites rest again. No resource of any host may be more than 10 % above the baseline.
+
+The run continues after a failure. The folder `--report` gets every sample in full, and the hosts' journals.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import os
+import subprocess
 import sys
 import time
 import traceback
 from collections import Counter
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 
-from machines import Bed
+from machines import Bed, Machine
 from soak_sites import CRASHES, CRASHING, CUTS, RESIDENTS, SITES, Faults, SitesBackend, log_in
 from soak_usage import Sample, invocations, leaks, lowest, measure, table
 from transfers.loaded_servers import LoadedServers
 
 from lucos.api import requests
 from lucos.common.errors import LucError
+from lucos.lab.campaign.observer import BLOCK_BYTES, BLOCKS, FIRST_BYTE
 from lucos.networks.encryption import RETIRED_S
-from lucos.simulator.invariants.cluster import InvariantViolated
 from servers import write_guest_disk
 from support.history.federated import STEPS, FederatedHistory
 from support.history.stock_servers import HANG_S, VMS, prepare_site
@@ -36,7 +41,16 @@ from support.stock_debian import newest_package, with_package
 WARM_UP_S = 600.0
 REST_S = RETIRED_S + 60.0  # an unused tunnel between sites stays longest
 SAMPLES, SAMPLE_GAP_S = 6, 11.0
+STATUS = "luc host ls; luc ps; luc site ls; luc events | tail -n 40"
 WRITES = 'workload = "tick+blocks"\n[reliability]\n'
+
+
+def output_of(machine: Machine, script: str) -> str:
+    """For diagnosis, so a failure is output too."""
+    try:
+        return machine.sh(f"exec 2>&1; {script}", 120.0)
+    except (RuntimeError, ValueError, subprocess.TimeoutExpired) as error:
+        return str(error)
 
 
 def set_up(luc: LoadedServers) -> None:
@@ -52,6 +66,18 @@ def set_up(luc: LoadedServers) -> None:
     for hosts in SITES.values():
         prepare_site(luc, hosts[0])
     luc.run("till", on="h5", more=WRITES + 'standby = "every 1 min to depot"')
+    preallocate_till(luc)
+
+
+def preallocate_till(luc: LoadedServers) -> None:
+    """Its thin disk would otherwise grow by 3.5 MiB an hour."""
+    client, sessions = luc.client("h5"), luc.observer.ledger.sessions
+    luc.wait(lambda: "till.db" in sessions, "the first blocks of till")
+    assert client.call(requests.Load("till.db", "tick")).ok
+    place = f"bs=1M seek={FIRST_BYTE >> 20} count={BLOCKS * BLOCK_BYTES >> 20}"
+    luc.in_guest("till", f"busybox yes | dd of=/dev/vda {place} iflag=fullblock conv=fsync", "h5")
+    del sessions["till.db"]
+    assert client.call(requests.Load("till.db", "tick+blocks")).ok
 
 
 def tour(luc: LoadedServers) -> None:
@@ -64,40 +90,69 @@ def tour(luc: LoadedServers) -> None:
 
 
 class Soak:
-    """A history that fails is one of the `findings`, and the run continues."""
+    """A step that fails is one of the `findings`, and the run continues."""
 
-    def __init__(self, luc: LoadedServers, seed: int) -> None:
+    def __init__(self, luc: LoadedServers, seed: int, report: Path) -> None:
         self.findings: list[str] = []
         self.counts = Counter[str]()
         self._luc, self._seeds, self._began_s = luc, count(1000 * seed), time.monotonic()
         self._series: dict[str, Sample] = {}
+        self._report = report
 
     def run(self, duration_s: float) -> None:
         started, warm_up_s = self._invocations(), min(WARM_UP_S, duration_s / 2)
-        baseline = self._series["baseline"] = self._phase(warm_up_s, CUTS)
+        self._record("baseline", baseline := self._phase(warm_up_s, CUTS))
         print(table(baseline, self._series), flush=True)
         try:
-            self._series["end"] = self._phase(duration_s - warm_up_s, CUTS | CRASHES)
+            self._record("end", self._phase(duration_s - warm_up_s, CUTS | CRASHES))
         finally:
             print(table(baseline, self._series), flush=True)
         self.findings += leaks(baseline, self._series["end"])
-        self.findings += (
-            f"{it} has restarted" for it, now in self._invocations().items() if now != started[it]
-        )
-        self._read_back("till.db")
+        with self._attempt("the check for restarts"):
+            self.findings += (
+                f"{it} has restarted" for it, now in self._invocations().items() if now != started[it]
+            )
+        with self._attempt("the last boot of till"):
+            self._read_back("till.db")
+
+    @contextmanager
+    def _attempt(self, what: str) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            traceback.print_exc()
+            text = error.in_full if isinstance(error, LucError) else f"{type(error).__name__}: {error}"
+            self.findings.append(f"{time.strftime('%X')} {what}: {text}")
+            for hosts in SITES.values():
+                print(output_of(self._luc.machines[hosts[0]], STATUS), flush=True)
+        observer = self._luc.observer
+        setbacks = (str(it) for it in observer.ledger.setbacks() if it.volume in RESIDENTS)
+        for text in (*observer.ran_twice[:10], *observer.ledger.damaged[:10], *setbacks):
+            if text not in self.findings:
+                print(f"{time.strftime('%X')} during {what}: {text}", flush=True)
+                self.findings.append(text)
+
+    def _record(self, title: str, sample: Sample) -> None:
+        self._series[title] = sample
+        text = json.dumps({" ".join(key): parts for key, parts in sample.items()}, indent=1, sort_keys=True)
+        (self._report / f"{title}.json").write_text(text)
 
     def _phase(self, duration_s: float, faults: Faults) -> Sample:
         """Histories, then a rest. That is without books, whose replica may be on any host by then."""
         luc, idle = self._luc, self._backend({}, 0.0)
         luc.run("books", more=WRITES + 'restart = "on-failure"')
-        idle.clear()
+        idle.clear(self._attempt)
         self._run_histories(duration_s, faults)
-        self._read_back("books.db")
-        luc.sh("h1", "luc rm books --yes; luc disk purge --yes")
-        del luc.observer.ledger.sessions["books.db"]
-        luc.luc("h5", "pause till")  # or the samples would depend on the progress of its standby copy
+        with self._attempt("the last boot of books"):
+            self._read_back("books.db")
+        with self._attempt("the removal of books"):
+            luc.sh("h1", "luc rm books --yes; luc disk purge --yes")
+        luc.observer.ledger.sessions.pop("books.db", None)
+        with self._attempt("the pause of till"):
+            luc.luc("h5", "pause till")  # or the samples would depend on the progress of its standby copy
         sample = self._rest()
-        luc.luc("h5", "resume till")
+        with self._attempt("the resume of till"):
+            luc.luc("h5", "resume till")
         return sample
 
     def _backend(self, faults: Faults, until_s: float, seed: int = 0) -> SitesBackend:
@@ -108,25 +163,28 @@ class Soak:
         while time.monotonic() < until_s:
             print(f"{time.strftime('%X')} seed {(seed := next(self._seeds))}", flush=True)
             backend = self._backend(faults, until_s, seed)
-            try:
+            with self._attempt(f"history {seed}"):
                 FederatedHistory(seed, backend).run([{requests.Run}, *STEPS])
                 backend.end()
                 self.counts["histories"] += 1
-            except (InvariantViolated, LucError, RuntimeError) as error:
-                traceback.print_exc()
-                self.findings.append(f"history {seed}: {error}")
-            backend.settle()
-            backend.check_residents()
-            backend.clear()
-            self._series[f"{(time.monotonic() - self._began_s) / 60:.0f} min"] = self._sample()
+            with self._attempt(f"the recovery from history {seed}"):
+                backend.settle()
+            with self._attempt(f"the cleanup after history {seed}"):
+                backend.clear(self._attempt)
+            self._record(f"{(time.monotonic() - self._began_s) / 60:.0f} min", self._sample())
 
     def _sample(self) -> Sample:
-        return {key: parts for it in self._luc.machines.values() for key, parts in measure(it).items()}
+        sample: Sample = {}
+        for machine in self._luc.machines.values():
+            with self._attempt(f"a sample of {machine.name}"):
+                sample |= measure(machine)
+        return sample
 
     def _rest(self) -> Sample:
         for _ in range(2):
             for hosts in SITES.values():
-                self._luc.luc(hosts[0], "image gc")
+                with self._attempt(f"garbage collection on {hosts[0]}"):
+                    self._luc.luc(hosts[0], "image gc")
             time.sleep(REST_S / 2)
         samples = []
         for _ in range(SAMPLES):
@@ -144,7 +202,6 @@ class Soak:
         boots = len(sessions)
         self._luc.sh(RESIDENTS[vm], f"luc stop {vm}; luc start {vm}")
         self._luc.wait(lambda: len(sessions) > boots, f"the blocks of {vm}", timeout_s=HANG_S)
-        self._backend({}, 0.0).check_residents()
         self.counts[f"blocks that {vm} has read back"] += max(sessions[-1].found.values())
         self.counts[f"restarts of {vm} by faults"] += boots - 1
 
@@ -156,14 +213,19 @@ def main() -> None:
     parser.add_argument("--source", type=Path, help="a checkout whose sources replace the package's")
     parser.add_argument("--bed", default=f"t{os.getpid()}", help="the name of the machines' bed")
     parser.add_argument("--keep", action="store_true", help="leave the machines on, for a look")
+    parser.add_argument("--report", type=Path, default=Path("build/soak"), help="a folder for the details")
     asked = parser.parse_args()
     bed = Bed(asked.bed, asked.source)
     if bed.folder.exists():
         sys.exit(f"the bed exists already: python tests/servers/machines.py --bed {bed.name} down")
+    asked.report.mkdir(parents=True, exist_ok=True)
     try:
         bed.hide("shop", *SITES["shop"])
         findings = run_on(LoadedServers(bed, bed.up(5, with_package(newest_package()))), asked)
     finally:
+        for machine in bed.machines():
+            with suppress(OSError):
+                (asked.report / f"{machine.name}.log").write_text(output_of(machine, "journalctl"))
         if not asked.keep:
             bed.down()
     sys.exit(1 if findings else 0)
@@ -174,7 +236,7 @@ def run_on(luc: LoadedServers, asked: argparse.Namespace) -> list[str]:
     with closing(luc.observer):
         set_up(luc)
         tour(luc)
-        soak = Soak(luc, asked.seed)
+        soak = Soak(luc, asked.seed, asked.report)
         try:
             soak.run(60 * asked.minutes)
         finally:

@@ -9,6 +9,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -52,6 +53,7 @@ CUTS = WAN_FAULTS | dict.fromkeys((Kind.HOST_CUT, Kind.ONEWAY_CUT), SITES["hq"])
 CRASHES = dict.fromkeys(
     (Kind.HOST_KILLED, Kind.AGENT_KILLED, Kind.REGISTRY_KILLED, Kind.LIBVIRTD_KILLED, DISKS_KILLED), CRASHING
 )
+Attempt = Callable[[str], AbstractContextManager[object]]
 Faults = dict[str, tuple[str, ...]]
 """The possible targets of each kind of fault."""
 
@@ -115,14 +117,10 @@ class SitesBackend(ServersBackend):
 
     def between_steps(self) -> bool:
         self._steps += 1
-        self.check_residents()
         return super().between_steps() and time.monotonic() < self._until_s
 
-    def check_residents(self) -> None:
-        observer = self._servers.observer
-        setbacks = (str(it) for it in observer.ledger.setbacks() if it.volume in RESIDENTS)
-        for text in (*observer.ran_twice, *observer.ledger.damaged, *setbacks):
-            self.fail("the guests' ledger", text)
+    def _check_ledger(self) -> None:
+        """The soak reports each entry once. Here, it would fail all later histories too."""
 
     # --- Faults ---------------------------------------------------------------------------------------
 
@@ -218,14 +216,16 @@ class SitesBackend(ServersBackend):
                 self._lossy.update(volumes_of(ve.vms))
         return state
 
-    def clear(self) -> None:
+    def clear(self, attempt: Attempt = nullcontext) -> None:
         """Return to the state in which resources are measured: only the residents are left."""
         self.observe()
         self._lift_limits()
         for ve in (*self._state.ves, *self._state.unknown):
-            self.ask(requests.Delete(ve))
+            with attempt(f"the removal of {ve}"):
+                self.ask(requests.Delete(ve))
         for site in SITES:
-            self._clear_site(site)
+            with attempt(f"the cleanup of {site}"):
+                self._clear_site(site)
         for token in self.ask(requests.Tokens()):
             if token.name.startswith("admin-"):
                 self.ask(requests.RemoveToken(token.name))
@@ -245,7 +245,7 @@ class SitesBackend(ServersBackend):
 
 def _vm(rows: dict[str, VmRow], ve: VirtualEnvironment, spec: VmSpec) -> Vm:
     row = rows.get(spec.id)
-    if row is None or row.state in (STOPPED, "stopped", "killed"):
+    if row is None or row.state in (STOPPED, "stopped", "killed", "lost"):
         return Vm.of(ve, spec, STOPPED, "")
     return Vm.of(ve, spec, row.state, row.node)
 

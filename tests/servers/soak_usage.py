@@ -86,31 +86,48 @@ def read_records(machine: Machine) -> dict[str, Record]:
 
 def invocations(machine: Machine) -> dict[str, str]:
     """By service, an id that changes with each start."""
-    ids = machine.sh(f"systemctl show --value -p InvocationID {' '.join(SERVICES)}")
-    return dict(zip(SERVICES, ids.split(), strict=True))
+    return {it: machine.sh(f"systemctl show --value -p InvocationID {it}") for it in SERVICES}
 
 
 def measure(machine: Machine) -> Sample:
     usage: Usage = defaultdict(Counter)
     root = Path(f"/proc/{machine.init}/root")
+    sockets = _sockets(machine)
     for pid, service in re.findall(r"(\d+) (\S+)\.service", machine.sh("ps -eo pid,unit:80")):
         if service in SERVICES:
             with suppress(FileNotFoundError, ProcessLookupError):
-                _add_process(usage, service, root / "proc" / pid)
+                _add_process(usage, service, root / "proc" / pid, sockets)
     _add_registry(usage, machine)
     _add_network(usage, machine)
     _add_files(usage, root)
     return {(machine.name, resource): parts for resource, parts in sorted(usage.items())}
 
 
-def _add_process(usage: Usage, service: str, process: Path) -> None:
+def _sockets(machine: Machine) -> dict[tuple[str, str], str]:
+    """By pid and descriptor, each socket's state and addresses, without inodes and ephemeral ports."""
+    return {
+        user: re.sub(r" \d+(?= )|(?<=:)\d{5}\b", "", " ".join(line.split())).partition(" users:")[0]
+        for line in machine.sh("ss -Hanptux").splitlines()
+        for user in re.findall(r"pid=(\d+),fd=(\d+)", line)
+    }
+
+
+def _add_process(usage: Usage, service: str, process: Path, sockets: dict[tuple[str, str], str]) -> None:
     """Memory is anonymous memory, as the kernel drops the pages of files when it likes."""
+    module = re.findall(r"\0-m\0([\w.]+)", (process / "cmdline").read_text())
+    name = " ".join([f"pid {process.name}", (process / "comm").read_text().strip(), *module])
     for size in re.findall(r"(?:Pss_Anon|Pss_Shmem|SwapPss): +(\d+)", (process / "smaps_rollup").read_text()):
-        usage[f"{service} memory KiB"][f"pid {process.name}"] += int(size)
-    usage[f"{service} threads"][f"pid {process.name}"] = len(os.listdir(process / "task"))
+        usage[f"{service} memory KiB"][name] += int(size)
+    for thread in (process / "task").iterdir():
+        call = "?"
+        with suppress(OSError):
+            call = (thread / "wchan").read_text()
+        usage[f"{service} threads"][f"{name}: in {call}"] += 1
     for descriptor in (process / "fd").iterdir():
         with suppress(FileNotFoundError):
-            usage[f"{service} descriptors"][re.sub(r":\[\d+]", "", os.readlink(descriptor))] += 1
+            file = re.sub(r":\[\d+]", "", os.readlink(descriptor))
+            file = sockets.get((process.name, descriptor.name), file)
+            usage[f"{service} descriptors"][f"{name}: {file}"] += 1
 
 
 def _add_registry(usage: Usage, machine: Machine) -> None:
@@ -152,8 +169,10 @@ def leaks(baseline: Sample, sample: Sample) -> Iterator[str]:
     for (host, resource), parts in sample.items():
         before = baseline.get((host, resource), Counter())
         if parts.total() > BOUNDS.get(resource, before.total() * (1 + GROWTH_MAX)):
-            grown = ", ".join(f"{name} +{amount}" for name, amount in (parts - before).most_common(12))
-            yield f"{host}: {resource} grew from {before.total()} to {parts.total()}: {grown}"
+            lines = [f"{host}: {resource} grew from {before.total()} to {parts.total()}"]
+            for name, _ in (*(parts - before).most_common(30), *(before - parts).most_common(30)):
+                lines.append(f"{before[name]:9} ->{parts[name]:9}  {name}")
+            yield "\n".join(lines)
 
 
 def table(baseline: Sample, series: dict[str, Sample]) -> str:

@@ -141,10 +141,13 @@ class ServersBackend:
             raise RuntimeError(f"{line}: {ran}")
         return ran.out.strip("\0 \n")
 
-    def _marked_disks(self) -> Iterator[tuple[str, str, str, str]]:
-        """Check each disk of the running VMs. Yields its VM, volume, device and digest."""
+    def _check_ledger(self) -> None:
         for text in self._servers.observer.ledger.damaged:
             self.fail("invariant 9", text)
+
+    def _marked_disks(self) -> Iterator[tuple[str, str, str, str]]:
+        """Check each disk of the running VMs. Yields its VM, volume, device and digest."""
+        self._check_ledger()
         for vm in (name for name, it in self._state.vms.items() if it.state == RUNNING):
             for volume in self._state.volumes(vm)[ve_of(vm) in self._fresh :]:
                 device = "/dev/vda" if volume == vm else _DEVICE.format(volume.removesuffix(OF_DISK))
