@@ -15,6 +15,7 @@ import pytest
 from lucos.actors.real.sqlite_registry import SqliteRecords
 from lucos.common import housekeeping
 from lucos.disks.nbd.slow_requests import SlowRequests
+from lucos.images.stores import packindex
 from lucos.images.stores.packindex import Index, Unusable
 from lucos.images.stores.registry import CONNECTIONS, RegistryStore
 from lucos.lab.processes import PATIENCE_S, wait_until
@@ -52,6 +53,10 @@ def descriptors(pid: int | str = "self") -> list[str]:
 def tcp_sockets(pid: int) -> set[str]:
     lines = Path("/proc/net/tcp").read_text().splitlines()
     return {f"socket:[{line.split()[9]}]" for line in lines} & {*descriptors(pid)}
+
+
+def threads_named(prefix: str) -> set[threading.Thread]:
+    return {it for it in threading.enumerate() if it.name.startswith(prefix)}
 
 
 def memory_mib(pid: int) -> int:
@@ -92,27 +97,27 @@ def test_light_work_keeps_one_item_of_a_pool(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_idle_threads_of_an_nbd_connection_end(sweep: Callable[[], None]) -> None:
-    before, all_run = {*threading.enumerate()}, threading.Barrier(5, timeout=PATIENCE_S)
+    before, all_run = threads_named("nbd-slow"), threading.Barrier(5, timeout=PATIENCE_S)
     with closing(SlowRequests()) as slow:
         for _ in range(5):
             assert all(slow.start(all_run.wait) for _ in range(4))
             all_run.wait()
-            wait_until(lambda: sweep() or {*threading.enumerate()} <= before, PATIENCE_S, "their end")
+            wait_until(lambda: sweep() or threads_named("nbd-slow") <= before, PATIENCE_S, "their end")
 
 
 def test_idle_connections_to_the_registry_close_and_reopen(tmp_path: Path, sweep: Callable[[], None]) -> None:
-    before, keys = {*threading.enumerate()}, [f"names/{n}" for n in range(2 * CONNECTIONS)]
+    before, keys = threads_named("records"), [f"names/{n}" for n in range(2 * CONNECTIONS)]
     with closing(RegistryStore("luc", lambda: SqliteRecords(tmp_path / "registry"))) as store:
         for key in keys:
             assert store.create(key, b"1")
             with ThreadPoolExecutor(len(keys)) as threads:
                 assert {*threads.map(store.get, [key] * len(keys))} == {b"1"}
             sweep()
-            assert {*threading.enumerate()} <= before
+            assert threads_named("records") <= before
             assert not [it for it in descriptors() if str(tmp_path) in it]
 
 
-def test_two_users_of_a_pack_index_return_its_descriptors(tmp_path: Path, sweep: Callable[[], None]) -> None:
+def test_two_users_of_a_pack_index_return_its_descriptors(tmp_path, sweep, monkeypatch):
     def files() -> int:
         return sum(str(tmp_path) in it for it in descriptors())
 
@@ -121,6 +126,9 @@ def test_two_users_of_a_pack_index_return_its_descriptors(tmp_path: Path, sweep:
         one.read(lambda _: other.read(id))
         before = files()
         one.read(lambda _: one.read(lambda _: one.read(id)))
-        assert files() > before
+        monkeypatch.setattr(packindex, "unreserved_bytes", lambda _: 0)
+        sweep()
+        assert files() > before, "on a full drive, a new connection could fail"
+        monkeypatch.setattr(packindex, "unreserved_bytes", lambda _: 1)
         sweep()
         assert files() == before

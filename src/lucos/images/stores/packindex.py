@@ -22,6 +22,7 @@ from lucos.common import housekeeping
 from lucos.common.atomic_files import sync_folder
 from lucos.common.file_locks import try_lock
 from lucos.common.retries import Attempts
+from lucos.images.drive import unreserved_bytes
 from lucos.images.stores.packfile import Place
 
 KEPT = 8
@@ -293,11 +294,11 @@ class Index:
                 self._idle.pop().close()
 
     def sweep(self) -> None:
-        """Shrink to one connection. That one stays, as connecting on a full drive uses up the reserve.
+        """Shrink to one new connection, except on a nearly full drive, where connecting uses up the reserve.
 
         SQLite closes no descriptor of a database until the process has closed its last connection to it.
         """
-        if len(self._idle) <= 1:
+        if len(self._idle) <= 1 or not _inode(self._path) or not unreserved_bytes(self._folder):
             return
         indexes = (it for it in housekeeping.registered() if isinstance(it, Index))
         connected = [it for it in indexes if it._path == self._path and it._idle]
