@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
 
 from lucos.api import requests
-from lucos.common.errors import Refused
+from lucos.common.errors import Refused, Unreachable
 from lucos.hosts.replica_handover import hand_replicas_over
 from lucos.simulator.agent import SimulatedAgent
 from lucos.volumes import manager
@@ -93,6 +93,18 @@ def test_the_older_copy_is_named_and_the_vm_starts_beside_it() -> None:
     assert named in story.type("start", requests.Start(VM)).error
     story.do(requests.Start(VM, from_store=True), VM)
     assert story.fleet.where(VM) == replica
+
+
+def test_a_start_awaits_the_verification_and_names_its_result(monkeypatch: pytest.MonkeyPatch) -> None:
+    story = Stopped()
+    replica, promote = story.run_again(), story.store._promote
+    story.remove(story.home)
+    monkeypatch.setattr(story.store, "_promote", Mock(side_effect=Unreachable("h9 does not answer")))
+    assert "h9 does not answer" in story.type("start", requests.Start(VM, from_store=True), (VM,)).error
+    assert story.store.replicas[VM].host.name == replica
+    monkeypatch.setattr(story.store, "_promote", lambda *args: (*promote(*args), "a.x@7 is damaged"))
+    story.do(requests.Start(VM, from_store=True), VM)
+    assert any("it lacks its newest writes, because a.x@7 is damaged" in line for line in story.lines)
 
 
 @pytest.mark.parametrize("cause", ["old host", "no taker"])

@@ -390,7 +390,8 @@ class Verb(StrEnum):
     the image's open writer. No data is copied. The reply's `images` names the host. Fails without fencing if
     the replica is out of sync or its host is unreachable. With `source` = `BEHIND`, an out-of-sync replica is
     accepted if it is consistent and newer than the store. For a journal of an earlier release, this acts as
-    `recover`.
+    `recover`. If the store is newer but damaged, `image` is reverted to the newest whole state, and a second
+    entry in `images` describes that for users. `Unreachable` means that the outcome is still open.
     `probe`: the reply's `images` names the host that has confirmed a replica in sync of the
     disk `fence`, if any. With `source` = `BEHIND`, it names those with a usable stale replica instead.
     A replica that a commit has overtaken is then dropped, and the reply has the latest `version`.

@@ -370,13 +370,19 @@ class Acquisition:
                     await change(self._calls, name, Lineage.rewound)
                 task = ImageTask(Verb.PROMOTE, name, how, volume.heir)
                 try:
-                    hosts = (await change_image(self._calls, task)).images
+                    answer = (await change_image(self._calls, task)).images
                 except LucError as error:
                     if source == LEFT:
                         text = f"{why}; {error.message}" if why else error.message
                         raise Refused(text, hint=from_store_hint(name, self._spec.id)) from None
+                    if isinstance(error, Unreachable) and await self._store_answers():
+                        # A start from the store would drop the replica, which may be the only whole copy.
+                        raise Refused(
+                            f"the replica of {display_name(name)} is not promoted yet: {error.message}",
+                            hint="try again; if a host is off permanently: luc host rm HOST",
+                        ) from None
                 else:
-                    return await self._promoted(name, volume, hosts, behind=behind)
+                    return await self._promoted(name, volume, answer, behind=behind)
         if source == LEFT and volume:
             lost = (
                 f"the newest data of {display_name(name)} "
@@ -396,19 +402,28 @@ class Acquisition:
             )
         return _OpenPlan(volume, force=True, behind=not untracked, image=image)
 
+    async def _store_answers(self) -> bool:
+        with suppress(Unreachable):
+            await look_up(self._calls, [])
+            return True
+        return False
+
     async def _promoted(
-        self, name: str, volume: Volume, hosts: tuple[str, ...], *, behind: bool
+        self, name: str, volume: Volume, answer: tuple[str, ...], *, behind: bool
     ) -> _OpenPlan | None:
-        """Record a promoted replica. Empty `hosts` means that the store has all of the volume's data."""
-        if not hosts:
+        """Record a promoted replica. An empty `answer` means that the store has all of the volume's data."""
+        if not answer:
             if (await look_up(self._calls, [name])).images[name].writer != volume.heir:
                 raise Refused(
                     f"{display_name(name)} began again elsewhere", hint="luc disk ls shows where it is"
                 )
             return _OpenPlan(volume, force=True)
-        lineage = await change(self._calls, name, partial(Lineage.promoted, heir=volume.heir, node=hosts[0]))
-        if behind:
-            lacks = f"all that was written since its replica on {hosts[0]} fell behind"
+        host, *damage = answer
+        lineage = await change(self._calls, name, partial(Lineage.promoted, heir=volume.heir, node=host))
+        if behind or damage:
+            lacks = f"all that was written since its replica on {host} fell behind"
+            if damage:
+                lacks = f"its newest writes, because {damage[0]}"
             self._report_rollback(lineage, replace(volume, unsaved_bytes=0), lacks)
         return None
 

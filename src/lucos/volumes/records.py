@@ -113,7 +113,7 @@ async def _run_task(calls: Calls, task: ImageTask) -> int:
     if task.verb is not Verb.PROMOTE:
         return (await change_image(calls, task)).version
     with suppress(LucError):  # then the repairer makes the twin
-        for host in (await change_image(calls, task)).images:
+        for host in (await change_image(calls, task)).images[:1]:
             ask_to_report(calls, host, task.image)
     return 0
 

@@ -27,7 +27,6 @@ from lucos.disks.scrub.scrubber import Scrubber, Scrubs
 from lucos.disks.scrub.state import scrub_status
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.stores import StoreAway
-from lucos.images.stores.base import StoreFailed
 from lucos.lab.processes import wait_until
 from lucos.model.vm.volume import CHECKPOINTS_MAX, seal_image
 from support.images.disk_hosts import CHUNK, ROOT, Host, VmHistory
@@ -323,23 +322,6 @@ def test_a_replica_that_a_commit_has_overtaken_keeps_its_seals(vm: Vm) -> None:
     stored = read(vm.host.served(vm.name))
     assert vm.holders("one")
     vm.burn(vm.host)
-    assert (vm.promoted(), vm.promoted_seals()) == (stored, {"one": data})
-
-
-def test_a_promotion_that_fails_on_a_damaged_store_can_be_repeated(vm: Vm) -> None:
-    def lost(*_: object) -> None:
-        raise StoreFailed("a chunk is lost")
-
-    data = vm.seal("one")
-    vm.update()
-    vm.work()
-    vm.checkpoint()
-    stored = read(vm.host.served(vm.name))
-    vm.burn(vm.host)
-    with vm.patch.context() as patch:
-        patch.setattr("lucos.images.blobs.Snapshot.read_chunk", lost)
-        with pytest.raises(Refused, match="a chunk is lost"):
-            vm.promoted()
     assert (vm.promoted(), vm.promoted_seals()) == (stored, {"one": data})
 
 

@@ -72,7 +72,7 @@ class ImageTasks:
 
     def change(self, task: ImageTask) -> tuple[int, tuple[str, ...]]:
         """Carry out a task. Returns the latest version of its image, and what `Verb` says of `images`."""
-        published = ""
+        images: tuple[str, ...] = ()
         if task.verb is Verb.UNPIN:  # needs no intent, which would be a write at each look
             return 0, release_removed(self._blobs, task.source)
         if task.verb is Verb.PROBE:
@@ -96,7 +96,7 @@ class ImageTasks:
                 case Verb.RECOVER:
                     self._recovery.recover(task.image, task.fence)
                 case Verb.PROMOTE:
-                    published = self._recovery.promote(task.image, task.fence, behind=task.source == BEHIND)
+                    images = self._recovery.promote(task.image, task.fence, behind=task.source == BEHIND)
                 case Verb.SEAL:
                     self._seal(task.source, task.image, task.note)
                 case Verb.NUMBER:
@@ -104,9 +104,9 @@ class ImageTasks:
                 case Verb.SNAPSHOT:
                     return self._snapshot(task.image), ()
                 case Verb.PUBLISH:
-                    published = self._publish(task.source, task.owner)
+                    images = (name,) if (name := self._publish(task.source, task.owner)) else ()
         latest = self._latest(task.image) if task.image else None
-        return latest.number if latest else 0, (published,) if published else ()
+        return latest.number if latest else 0, images
 
     def _probe(self, volume: str, disk: str, seal: str, *, behind: bool) -> tuple[int, tuple[str, ...]]:
         if self._generations.writer(volume) != disk:

@@ -15,7 +15,7 @@ from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local.copy import DISK
 from lucos.disks.nbd.faults import cause_of
 from lucos.disks.pools.layout import is_shared
-from lucos.disks.replicas.protocol import Probe, Promotion
+from lucos.disks.replicas.protocol import Fallback, Probe, Promotion
 from lucos.disks.replicas.state import State
 from lucos.disks.state.guest_disk import GuestDisk
 from lucos.disks.state.record import DiskState
@@ -155,11 +155,14 @@ class MigrationDestination:
                 left.append(mirror.elsewhere_bytes)
         return sum(left) if left else None
 
-    def probe(self, replica: str, probe: Probe) -> None:
+    def probe(self, replica: str, probe: Probe) -> Fallback | None:
         if not (probe.disk and self._disks.folder(probe.disk).exists):
+            if probe.verify and probe.over:
+                return self._disks.replication.secondaries.fallback(replica, probe.over)
             self._disks.replication.secondaries.probe(replica, probe)
         if probe.pool:
             self._disks.replication.secondaries.place(replica, probe.pool)
+        return None
 
     def promote(self, replica: str, promotion: Promotion) -> None:
         """Promote a replica to a stopped disk of this host."""

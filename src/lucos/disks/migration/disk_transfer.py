@@ -17,7 +17,7 @@ from lucos.disks.mirrors.handover import LISTED_MAX, Handover
 from lucos.disks.mirrors.seal_transfer import ChunkLayers, SealOffer
 from lucos.disks.pools.shared import Location
 from lucos.disks.replicas.choice import Policy
-from lucos.disks.replicas.protocol import Probe, Promotion, id_of, number_of
+from lucos.disks.replicas.protocol import Fallback, Probe, Promotion, id_of, number_of
 from lucos.disks.replicas.state import State
 from lucos.images.blobs import Version
 from lucos.images.stores.base import StoreFailed
@@ -104,7 +104,7 @@ class DiskDestination(Protocol):
 
     def expect(self, disk: str, expected: Expected) -> None: ...
     def cancel(self, disk: str, meeting: str) -> None: ...
-    def probe(self, replica: str, probe: Probe) -> None: ...
+    def probe(self, replica: str, probe: Probe) -> Fallback | None: ...
     def promote(self, replica: str, promotion: Promotion) -> None: ...
 
 
@@ -284,10 +284,11 @@ def disk_handlers(source: DiskSource, destination: DiskDestination) -> Mapping[i
         disk, label = msgspec.msgpack.decode(payload, type=tuple[str, Label])
         return msgspec.msgpack.encode(source.rename(frame.key, _checked(disk), label))
 
-    def probe(frame: Frame, payload: bytearray) -> None:
+    def probe(frame: Frame, payload: bytearray) -> bytes:
         asked = msgspec.msgpack.decode(payload, type=Probe)
         _checked(asked.disk or "none")
-        destination.probe(frame.key, asked)
+        found = destination.probe(frame.key, asked)
+        return msgspec.msgpack.encode(found) if found else b""
 
     def promote(frame: Frame, payload: bytearray) -> None:
         promotion = msgspec.msgpack.decode(payload, type=Promotion)

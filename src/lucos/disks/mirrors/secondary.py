@@ -23,7 +23,7 @@ from lucos.disks.mirrors.mirror import Mirror
 from lucos.images.blobs import Snapshot, Version
 from lucos.images.blobs.chunks import digest
 from lucos.images.peers import Peers
-from lucos.images.stores.base import Data
+from lucos.images.stores.base import Data, StoreAway, StoreFailed
 
 
 class Secondary(Mirror):
@@ -65,22 +65,61 @@ class Secondary(Mirror):
             if moves == layers.moves:
                 return found
 
-    def reset(self, snapshot: Snapshot) -> None:
-        """Get the data of `snapshot`. Its seals stay.
+    def verify(self, seal: Seal | None) -> None:
+        """Read the whole disk, as it is now or was at a `seal`. Raises `OSError` or `LucError`."""
+        base = self._readable_base(seal.base if seal else None)
+        local, buffer = self._local, memoryview(bytearray(base.chunk_bytes))
+        blocks = self._layers.union(self.seals.open(seal.id).stack()) if seal else self._blocks
+        for chunk, mask in blocks.present():
+            self.read_blocks(chunk, mask, seal.id if seal else "")
+        for chunk in range(base.version.chunks):
+            if (chunk >= local.chunks or blocks[chunk] != WHOLE) and base.refs(chunk, 1)[0]:
+                base.read_chunk(chunk, buffer)
+
+    def verify_version(self, version: Version) -> None:
+        """Like `verify`, for the disk that a `reset` would give."""
+        snapshot, buffer = self._readable_base(version), memoryview(bytearray(version.chunk_bytes))
+        for chunk in range(version.chunks):
+            if snapshot.refs(chunk, 1)[0] and not self._equals(snapshot, chunk):
+                snapshot.read_chunk(chunk, buffer)
+
+    def undo(self, seal: Seal, over: Version) -> None:
+        """Revert to a seal, for use on top of `over`. The store may have lost the tree of a later base."""
+        try:
+            self.revert(seal.id)
+        except StoreFailed as error:
+            needs_later_base = over.root != seal.base.root and over.seal in self.seals.lasting
+            if needs_later_base or isinstance(error, StoreAway):
+                raise
+            self._suspect_all()
+            self._base.follow(seal.base)
+            self.revert(seal.id)
+
+    def _suspect_all(self) -> None:
+        self._masks.suspect([range(self._local.chunks)])
+        self._masks.save_states()
+        if not self._masks.sync():
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    def reset(self, version: Version) -> None:
+        """Get the data of `version`. Its seals stay.
 
         A copy of the disk takes its changes since a seal from the layers, so these must have them all.
         """
-        local = self._local
-        for base in {seal.base.root: seal.base for seal in local.layers.chain.seals}.values():
+        local, snapshot = self._local, self._readable_base(version)
+        seals = (seal for seal in local.layers.chain.seals if seal.id in self.seals.lasting)
+        for base in {seal.base.root: seal.base for seal in seals}.values():
             for first, length in snapshot.tree.differences(self._blobs.snapshot(base).tree):
                 for chunk in range(first, min(first + length, local.chunks)):
                     self._take(snapshot, chunk, WHOLE & ~self._blocks[chunk])
         for chunk, mask in [*self._blocks.present()]:
-            if not (mask == WHOLE and self._equals(snapshot, chunk)):
+            if not self._equals(snapshot, chunk):
                 self._take(snapshot, chunk, mask, compare=True)
 
     def _equals(self, snapshot: Snapshot, chunk: int) -> bool:
         """Compares hashes, as this may be the chunk's last copy."""
+        if chunk >= self._local.chunks or self._blocks[chunk] != WHOLE:
+            return False
         ref = snapshot.refs(chunk, 1)[0] if chunk < snapshot.version.chunks else None
         data = self.read_surely(chunk * self._local.chunk_bytes, self._local.size(chunk))
         return bool(ref and digest(data) == ref.hash)
@@ -124,10 +163,7 @@ class Secondary(Mirror):
             self._local.lost.pop(chunk, None)
         self.flush()
         if not self.is_based_on(version):
-            self._masks.suspect([range(self._local.chunks)])
-            self._masks.save_states()
-            if not self._masks.sync():
-                raise OSError(errno.EIO, os.strerror(errno.EIO))
+            self._suspect_all()
         for chunk in elsewhere:
             self._masks.mark(chunk, ELSEWHERE)
         if own:

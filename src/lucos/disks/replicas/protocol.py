@@ -121,6 +121,7 @@ class Probe(msgspec.Struct, frozen=True):
     With `over`, also whether it has a crash-consistent state that is newer than that version.
     With `pool`, the replica moves there. A host without that pool raises `NoObject`.
     With `seal`, it must have that from a finished update. With `salvage`, a replica with seals may be older.
+    With `verify`, it only reads `over`, and answers with a `Fallback` if the store alone cannot provide that.
     """
 
     disk: str = ""
@@ -128,6 +129,19 @@ class Probe(msgspec.Struct, frozen=True):
     pool: str = ""
     seal: str = ""
     salvage: bool = False
+    verify: bool = False
+
+
+@ready
+class Fallback(msgspec.Struct, frozen=True):
+    """The newest whole state of a disk: `version`, or with `of_replica` the replica on top of that.
+
+    With `outage`, an unreachable store has prevented the choice.
+    """
+
+    version: Version
+    of_replica: bool = False
+    outage: str = ""
 
 
 @ready
@@ -195,6 +209,11 @@ class RemoteReplica:
     def probe(self, probe: Probe) -> None:
         with closing(self.connect()) as connection:
             self._ask(connection, Op.REPLICA_PROBE, probe)
+
+    def fallback(self, disk: str, latest: Version) -> Fallback | None:
+        with self._patiently() as connection:
+            answer = self._ask(connection, Op.REPLICA_PROBE, Probe(disk, latest, verify=True))
+        return msgspec.msgpack.decode(answer, type=Fallback) if answer else None
 
     def drop(self) -> None:
         with closing(self.connect()) as connection:

@@ -10,15 +10,16 @@ import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple
 from uuid import uuid4
 
 from lucos.actors.disks import BEHIND
-from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject
+from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject, Unreachable
 from lucos.compat.disk_journals import read_journal, replay
 from lucos.disks.guest.folders import Label
 from lucos.disks.guest.generations import Generations, Journal, display_name
 from lucos.disks.mirrors import Mirror, MirrorSettings
-from lucos.disks.replicas.protocol import OVERTAKEN, RECOVERED_NOTE, Probe, Promotion, RemoteReplica
+from lucos.disks.replicas.protocol import OVERTAKEN, RECOVERED_NOTE, Fallback, Probe, Promotion, RemoteReplica
 from lucos.disks.replicas.records import taken
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue
@@ -26,6 +27,14 @@ from lucos.images.stores.base import NoObject
 from lucos.images.stores.wire import Dialler
 
 log = logging.getLogger(__name__)
+
+
+class _Rescue(NamedTuple):
+    """What the replica of `record` has `found` in place of `latest`."""
+
+    record: Journal
+    latest: Version
+    found: Fallback
 
 
 class Recovery:
@@ -44,19 +53,55 @@ class Recovery:
                 Mirror.delete(self._abandoned[-1], self._blobs)
             shutil.rmtree(self._abandoned.pop(), ignore_errors=True)
 
-    def promote(self, vm: str, fence: str, *, behind: bool = False) -> str:
-        """See `Verb.PROMOTE`. Returns the host that has the disk `fence`; "" if the store has all."""
-        records = self._take(vm, fence, behind=behind, disk=fence)
+    def promote(self, vm: str, fence: str, *, behind: bool = False) -> tuple[str, ...]:
+        """See `Verb.PROMOTE`. Returns its `images`, which are empty if the store has all."""
+        rescue = self._find_rescue(vm, fence) if behind else None
+        records = self._take(vm, fence, behind=behind, disk=fence, rescue=rescue)
         if not (records and records[0].replica):
             self._commit(vm, fence)
-            return ""
+            return ()
         # The record stays: by it a repeated request finds the host.
         with self._reading(records[0]) as replica:
             base = self._fence_image(vm, fence)
-            if stale := behind and self._generations.verdict(records[0].name) == BEHIND:
+            stale = behind and self._generations.verdict(records[0].name) == BEHIND
+            if rescue and rescue.latest.root == base.root:
+                base = self._fall_back(base, rescue, fence)
+            elif stale:
                 replica.probe(Probe(fence, base, salvage=True))  # the former host could publish until now
             replica.promote(Promotion(fence, Label(vm, vm), base, salvage=stale))
-        return records[0].node
+        return (records[0].node, note) if (note := _fallback_note(base, fence)) else (records[0].node,)
+
+    def _find_rescue(self, vm: str, fence: str) -> _Rescue | None:
+        """Have a stale replica verify the version that would replace it."""
+        self._generations.check(vm, fence)
+        rescue = None
+        for record in () if self._generations.replica(vm) else self._generations.journals(vm):
+            with self._blobs.records.surely():
+                latest = Catalogue(self._blobs).resolve(vm).version
+            with suppress(Refused), self._reading(record) as replica:
+                replica.probe(Probe(fence))  # unlike the next call, it has a timeout
+                if found := replica.fallback(fence, latest):
+                    rescue = rescue or _Rescue(record, latest, found)
+                else:
+                    replica.probe(Probe(fence, latest))
+                    return None  # this replica is newer than the store
+        if rescue and rescue.found.outage:
+            raise Unreachable(f"the newest version cannot be verified: {rescue.found.outage}")
+        return rescue
+
+    def _fall_back(self, latest: Version, rescue: _Rescue, fence: str) -> Version:
+        """Revert the image. As after any revert, the newer versions stay."""
+        version, vm = rescue.found.version, rescue.record.vm
+        if version.root == latest.root:
+            return latest
+        state = (
+            f"the replica on {rescue.record.node}" if rescue.found.of_replica else f"{vm}@{version.number}"
+        )
+        note = f"{vm}@{latest.number} is damaged, and the newest whole state is {state} ({fence})"
+        log.warning("%s", note)
+        if version.size_bytes < latest.size_bytes:
+            version = self._blobs.enlarge(self._blobs.branch(version), latest.size_bytes)
+        return self._blobs.succeed(latest.blob, version, note, after=latest.number)
 
     def recover(self, vm: str, fence: str, *, behind: bool = False) -> None:
         """Commit what the VM flushed on a lost host, which can flush and commit nothing from then on.
@@ -119,7 +164,9 @@ class Recovery:
             )
             raise OperationFailed(why, hint="luc doctor shows whether its disk is full") from error
 
-    def _take(self, vm: str, fence: str, *, behind: bool = False, disk: str = "") -> list[Journal]:
+    def _take(
+        self, vm: str, fence: str, *, behind: bool = False, disk: str = "", rescue: _Rescue | None = None
+    ) -> list[Journal]:
         """Make `fence` the writer if the flushed writes are readable.
 
         Returns the records that locate them.
@@ -128,7 +175,7 @@ class Recovery:
         if writer != fence and not records and self._generations.has_newer(vm):
             raise _only_there(vm)
         # Before the disk is taken from its host: that one may have the only copy.
-        found = self._readable(vm, records, behind=behind, disk=disk)
+        found = [rescue.record] if rescue else self._readable(vm, records, behind=behind, disk=disk)
         if found and found[0].replica:
             verdict = self._generations.judge(found[0].name, taken(writer))
             if found[0] not in self._generations.journals(vm):
@@ -157,7 +204,7 @@ class Recovery:
         with self._blobs.records.surely():
             latest = Catalogue(self._blobs).resolve(vm).version
         self._generations.check(vm, fence)
-        return self._blobs.fence(latest.blob, latest.epoch + 1)
+        return latest if _fallback_note(latest, fence) else self._blobs.fence(latest.blob, latest.epoch + 1)
 
     def _readable(
         self, vm: str, records: list[Journal], *, behind: bool = False, disk: str = ""
@@ -196,6 +243,12 @@ class Recovery:
     def _read(self, journal: Journal) -> Iterator[memoryview]:
         with self._reading(journal):
             yield from read_journal(self._reach(journal), journal.name)
+
+
+def _fallback_note(version: Version, fence: str) -> str:
+    """Why the promotion of `fence` has published this version; "" if it has not."""
+    text, found, _ = version.note.partition(f" ({fence})")
+    return text if found else ""
 
 
 def _only_there(vm: str) -> Refused:

@@ -50,6 +50,7 @@ from lucos.disks.replicas.diskless import (
     is_diskless,
     make_diskless,
 )
+from lucos.disks.replicas.fallback import find_fallback
 from lucos.disks.replicas.protocol import (
     OPENED,
     OVERTAKEN,
@@ -57,6 +58,7 @@ from lucos.disks.replicas.protocol import (
     RESUME_MAX_S,
     RESUME_MIN_S,
     BlockRead,
+    Fallback,
     Opened,
     Opening,
     Probe,
@@ -80,7 +82,7 @@ from lucos.disks.state.ownership import NotOwned, Ownership
 from lucos.disks.state.record import DiskRecord
 from lucos.images.blobs import Blobs, Version
 from lucos.images.drive import measure_drive
-from lucos.images.stores.base import NoObject, StoreFailed
+from lucos.images.stores.base import NoObject, StoreAway, StoreFailed
 from lucos.images.stores.chunk_server import Handler, handler
 from lucos.images.stores.wire import Frame, Op
 
@@ -221,9 +223,27 @@ class Secondaries:
         chain, undo = read_chain(folder), undo_seal(folder)
         if probe.seal and probe.seal not in (it.id for it in takewhile(lambda it: it != undo, chain.seals)):
             raise Refused("it lacks a checkpoint")
-        unsure = over.data_in or (probe.seal and (folder / PARTIAL).exists())
+        unsure = over.data_in or (probe.seal and (folder / PARTIAL).exists() and not undo)
         if (unsure or not (probe.salvage and chain.lasting)) and (why := self._flaw(folder, over)):
             raise Refused(why)
+
+    def fallback(self, replica: str, latest: Version) -> Fallback | None:
+        """See `Probe.verify`."""
+        folder = self._existing(replica)
+
+        def is_newer(version: Version) -> bool:
+            try:
+                return not version.data_in and self._flaw(folder, version) == OVERTAKEN
+            except StoreFailed:  # a resize cannot be told from a commit
+                return True
+
+        if self.is_diskless(replica) or not is_newer(latest):
+            return None
+        with self._with_data(replica, 0) as mirror:
+            try:
+                return find_fallback(self._blobs, mirror, latest, is_newer) if is_newer(latest) else None
+            except StoreAway as away:
+                return Fallback(latest, outage=away.message)
 
     def _flaw(self, folder: Path, over: Version) -> str:
         """Why a stale replica cannot be promoted on top of that version, or ""."""
@@ -341,9 +361,10 @@ class Secondaries:
         """
         with self._with_data(replica, base.size_bytes) as mirror:
             if salvage and self._flaw(mirror.local.folder, base):
-                mirror.reset(self._blobs.snapshot(base))
+                _begin_update(mirror, atomic=True)
+                mirror.reset(base)
             elif failover:
-                _undo_update(mirror)
+                _undo_update(mirror, base)
             for seal in mirror.local.layers.chain.temporary:
                 mirror.seals.drop(seal)
             mirror.promote(folder, base, epoch, own=own, lacking=lacking)
@@ -502,10 +523,7 @@ class Secondaries:
 
     def _begin_session(self, replica: str, opening: Opening) -> Opened:
         with self._alone(replica, opening.size_bytes) as mirror:
-            if not (mirror.local.folder / PARTIAL).exists():
-                if seal := new_id() if opening.atomic and (mirror.local.folder / COUNTED).exists() else "":
-                    mirror.seal_locally(seal)
-                write_durably(mirror.local.folder / PARTIAL, seal.encode())
+            _begin_update(mirror, atomic=opening.atomic)
             self._entry(replica).update(policy=Policy(pool=opening.pool), best_effort=True)
             session = self._sessions[replica] = Session(opening.session, mirror)
             session.seal(Sealing(opening.seals))
@@ -640,7 +658,7 @@ class Secondaries:
     def _commit(self, frame: Frame, payload: bytearray) -> bytes:
         latest = msgspec.msgpack.decode(payload, type=Version)
         with self._with_data(frame.key, latest.size_bytes) as mirror:
-            _undo_update(mirror)
+            _undo_update(mirror, latest)
             mirror.flush()
             write_durably(mirror.local.folder / FENCED, b"")
             changes = mirror.changes(self._blobs.snapshot(latest))
@@ -709,9 +727,16 @@ class Secondaries:
         return self._folder(replica)
 
 
-def _undo_update(mirror: Secondary) -> None:
+def _begin_update(mirror: Secondary, *, atomic: bool) -> None:
+    if not (mirror.local.folder / PARTIAL).exists():
+        if seal := new_id() if atomic and (mirror.local.folder / COUNTED).exists() else "":
+            mirror.seal_locally(seal)
+        write_durably(mirror.local.folder / PARTIAL, seal.encode())
+
+
+def _undo_update(mirror: Secondary, over: Version) -> None:
     if undo := undo_seal(mirror.local.folder):
-        mirror.revert(undo.id)
+        mirror.undo(undo, over)
         (mirror.local.folder / PARTIAL).unlink()
         sync_folder(mirror.local.folder)
 

@@ -344,7 +344,7 @@ class Store:
         if not (replica and (replica.is_usable(behind=behind) or (behind and replica.seals))):
             raise Refused(f"{name} has no replica in sync")
         if not self.connects(host, replica.host):
-            raise Unreachable(f"{replica.host.name} has the replica of {name}, and does not answer")
+            raise Refused(f"{replica.host.name} has the replica of {name}, and does not answer")
         del self.replicas[name]
         self.writers[name] = Writer(task.fence, open=True, promoted=replica.host.name)
         self.promoted(name, replica, task.fence)

@@ -17,7 +17,7 @@ from lucos.disks.migration.crossing import Backlog
 from lucos.disks.migration.disk_transfer import Expected, Frozen, disk_handlers
 from lucos.disks.mirrors.seal_transfer import ChunkLayers
 from lucos.disks.nbd.faults import ExportHealth, Fault
-from lucos.disks.replicas.protocol import Probe, Promotion, id_of
+from lucos.disks.replicas.protocol import Fallback, Probe, Promotion, id_of
 from lucos.disks.replicas.secondaries import Secondaries
 from lucos.disks.service.control import Operation, Request, request_operation
 from lucos.disks.state.guest_disk import GuestDisk
@@ -264,9 +264,9 @@ class PeerRoutes:
         with self._owners.using(disk) as stack:
             stack.disks.incoming.cancel(disk, meeting)
 
-    def probe(self, replica: str, probe: Probe) -> None:
+    def probe(self, replica: str, probe: Probe) -> Fallback | None:
         with self._owners.using(probe.disk) as stack:
-            stack.disks.incoming.probe(replica, probe)
+            return stack.disks.incoming.probe(replica, probe)
 
     def promote(self, replica: str, promotion: Promotion) -> None:
         with self._owners.using(promotion.disk) as stack:
