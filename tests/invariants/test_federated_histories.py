@@ -16,6 +16,7 @@ from lucos.model.vefile import VeFile
 from lucos.simulator.invariants.cluster import InvariantViolated
 from lucos.sites.copies import origin
 from lucos.sites.spans import renames
+from lucos.volumes.records import VOLUMES
 from support.history.draws import Command
 from support.history.federated import (
     LONG_CUT_S,
@@ -25,6 +26,7 @@ from support.history.federated import (
     simulate_shops,
     simulate_sites,
 )
+from support.history.observation import values_in
 from support.history.site_agents import jump_wall_clock
 from support.history.site_checks import CONTACT_S
 
@@ -76,6 +78,28 @@ def test_a_recovered_vm_runs_once_when_its_old_site_can_only_call_out(sites):
 
 
 TAG, RENAME = requests.TagVe("a", add=("prod",)), requests.Rename("a", "b", restart=True)
+
+
+def tombstones(sites):
+    cells = (sites.luc.cell_of[host] for host in ("h1", "h2"))
+    return [it.name for cell in cells for it in values_in(cell, VOLUMES) if it.handover]
+
+
+@pytest.mark.parametrize("change", [RENAME, requests.Rename("a.x", "z", restart=True), requests.Delete("a")])
+def test_a_tombstone_ends_with_the_name_of_its_vm(sites, change):
+    do(sites, "hq", requests.Run(file=VeFile(SPANNING)))
+    do(sites, "hq", requests.Migrate("a.x", "lyon"))
+    assert tombstones(sites) == ["a.x"]
+    do(sites, "hq", change)
+    sites.pass_time(CONTACT_S)
+    assert not tombstones(sites)
+    assert not any("h1" in hosts for hosts in sites.fleet.running().values())
+
+
+def test_a_ve_that_moves_whole_leaves_no_tombstone(sites):
+    do(sites, "hq", requests.Run(file=VeFile(TILL)))
+    do(sites, "hq", requests.Migrate("a", "lyon"))
+    assert not tombstones(sites)
 
 
 def cut_lyon_with_all_vms(sites):

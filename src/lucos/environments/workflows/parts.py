@@ -124,7 +124,7 @@ async def record_span(ctx: TrackerContext, request: RecordSpan) -> tuple[Outcome
             return replace(span, ve=whole, members=members, moving=moving, homes=homes, deleted=deleted)
 
         stored = await SPANS.update(ctx.calls, name, recorded)
-        if stored and stored.pending is SpanChange.APPLY and not stored.moving:
+        if stored and stored.pending in (SpanChange.APPLY, SpanChange.RENAME) and not stored.moving:
             await clear_tombstones(ctx.calls, name)
         empty = replace(part_of(whole, ()), state=VeState.RUNNING, life=ctx.calls.number())
         if part:
