@@ -109,14 +109,14 @@ class SimulatedLink:
                 await asyncio.sleep(
                     HANDSHAKE_ROUND_TRIPS * self._network.rtt_s(self._node.name, peer._node.name)
                 )
-                await self._learn_entry(peer)
-                await peer._learn_entry(self)
+                await self._identify(peer)
+                caller = await peer._identify(self)
                 connected = partial(self._still_reaches, peer, self._resets(peer))
                 near, far = (_Stream(end._node, connected) for end in (self, peer))
                 near.other, far.other = far, near
                 near.ends = Ends(self._node.name, address)
                 far.ends = Ends(address, "router" if self._cell in self._wan.hidden else self._node.name)
-                peer._serving[serving := asyncio.ensure_future(accept(self._cell, far))] = None
+                peer._serving[serving := asyncio.ensure_future(accept(caller, far))] = None
                 serving.add_done_callback(peer._serving.pop)
                 return near
             await asyncio.sleep(NEXT_ADDRESS_S)
@@ -137,11 +137,13 @@ class SimulatedLink:
             if self._accept:
                 await self._accept(peer.name, carrier)
 
-    async def _learn_entry(self, peer: SimulatedLink) -> None:
+    async def _identify(self, peer: SimulatedLink) -> str:
+        """Returns the peer's name on the link, which differs for a removed cell."""
         entry = peer._sites.entries.get(peer._cell)
         if entry and entry != self._sites.entries.get(peer._cell):
             with suppress(LucError):
-                await self._sites.identify(entry)
+                return (await self._sites.identify(entry)).name
+        return peer._cell
 
     async def close(self) -> None:
         self._accept = None
