@@ -40,7 +40,7 @@ sites/confirmed/ sites/directory sites/exchanger
     sites/left-spans sites/lost-part/
     sites/names/ sites/offer/
     sites/outage/ sites/pin-fetcher sites/pinned/ sites/profile/
-sites/protected/ sites/pull/ sites/recovery/
+sites/protected/ sites/pull/ sites/recovery/ sites/returned/
 sites/standby-sender sites/standby/ sites/summary/ sites/trial/ sites/verdicts/
 span/
 split/current split/host/ totp-uses
@@ -65,7 +65,7 @@ FATES = {
     sites/outage/ sites/pin-fetcher sites/pinned/ sites/profile/
         sites/protected/ sites/pull/ sites/recovery/ sites/standby-sender sites/standby/ sites/summary/ span/
         rollouts/evidence/ rollouts/file/ rollouts/lease rollouts/report/ rollouts/sightings/
-        sites/trial/ split/current upgrade usage-meter usage/ web/sessions""",
+        sites/returned/ sites/trial/ split/current upgrade usage-meter usage/ web/sessions""",
 }
 ADVICE = {
     "backup/target/": "backup targets",

@@ -218,7 +218,7 @@ def test_a_returning_site_boots_no_recovered_vm(story, monkeypatch, restart, rem
     story.luc(f"run {file}")
     story.period()
     assert story.power_cycle(monkeypatch)()
-    assert "may not know" not in story.recover()
+    assert "may run twice" not in story.recover()
     with story.cells.lyon_cut(exchange=False):
         assert story.power_cycle(monkeypatch)()
     if removed:
@@ -233,8 +233,7 @@ def test_only_a_signature_holds_boots_for_long(story, monkeypatch):
     lyon = story.net["lyon"]
     story.luc(f"run {story.file()}")
     story.period()
-    story.run(STANDBYS.update(lyon, "0/shop", lambda it: replace(it, admin_keys=())))
-    assert "may not know your token" in story.recover()
+    story.recover()
     story.run(RECOVERIES.update(lyon, "0/shop", lambda it: replace(it, time_s=it.time_s + 1)))
     boots = story.power_cycle(monkeypatch)
     assert not boots()

@@ -57,6 +57,7 @@ from lucos.sites.shared.store import SHARED_COPY, SHARED_LEASE
 from lucos.sites.spans.records import LOSSES
 from lucos.sites.split.record import REPORTS, SPLIT
 from lucos.sites.trials.records import TRIALS
+from lucos.sites.unfenced import RETURNED
 from lucos.sites.verdicts import RELAYED
 from lucos.storage.source_records import IMAGE_SOURCES
 from lucos.volumes.records import VOLUMES

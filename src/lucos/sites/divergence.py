@@ -19,6 +19,7 @@ from lucos.environments.records.ves import VES
 from lucos.sites.health import outages_of
 from lucos.sites.shared.replica import Copy
 from lucos.sites.spans.records import LOSSES
+from lucos.sites.unfenced import RETURNED
 from lucos.sites.verdicts import issued
 
 HOLD_S = 60.0
@@ -79,7 +80,23 @@ async def divergences(agent: AgentContext, copy: Copy | None) -> list[Fault]:
     if copy.lost:
         texts["lost"] = f"the primary site lacks {counted(len(copy.lost), 'change')} of the shared settings"
     found = [_diverged(f"settings ({about})", text, "luc site settings") for about, text in texts.items()]
+    found = await _returned(agent, directory) + found
     return await _running_there(agent, directory) + await _running_here(agent, directory.me) + found
+
+
+async def _returned(agent: AgentContext, directory: Directory) -> list[Fault]:
+    found = []
+    for record in await RETURNED.records(agent) if directory.removed else ():
+        name, ves = directory.removed.get(int(RETURNED.name(record.key))), RETURNED.value(record).ves
+        if name and ves != ():
+            state = f"runs {listed(ves)}" if ves else "has not confirmed that its VEs are stopped"
+            text = f"VMs may run twice: a removed host of {name.partition('#')[0]} is back, and {state}"
+            fix = (
+                f"run luc stop {ves[0] if ves else 'VE'} as root on that host; "
+                f"once it is off for good: luc --site {directory.me} site settings --dismiss"
+            )
+            found.append(_diverged(f"removed site {name}", text, fix))
+    return found
 
 
 async def _running_there(agent: AgentContext, directory: Directory) -> list[Fault]:
@@ -93,7 +110,8 @@ async def _running_there(agent: AgentContext, directory: Directory) -> list[Faul
         there = {vm.id for vm in state.summary.vms if vm.state == "running"}
         if here and (twice := there & {f"{it.ve}.{vm.id.partition('.')[2]}" for vm in here.on}):
             text = f"running twice, in {directory.me} and in {it.site}: {listed(sorted(twice), 5)}"
-            found.append(_diverged(f"{it.ve} in {it.site}", text, f"luc --site {it.site} stop {it.ve}"))
+            fix = f"luc --site {it.site} stop {it.ve}; if it refuses you, as root there: luc stop {it.ve}"
+            found.append(_diverged(f"{it.ve} in {it.site}", text, fix))
     return found
 
 

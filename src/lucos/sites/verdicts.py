@@ -5,6 +5,7 @@
 3. A cell keeps the last verdicts that an issuer has sent about third cells, and passes them on to these.
 4. The cell that a verdict is about checks the signature, and stops the VE once. The disks stay.
 5. A removed cell has no contacts, so it asks the cells that refuse it. The primary relays for it.
+6. It then reports what it still runs. Until it has, it counts as running VMs twice: see `unfenced`.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from functools import partial
+from math import inf
 from types import NoneType
 from typing import Annotated
 
@@ -19,14 +21,15 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.cluster.etcd.member import authority_key
-from lucos.common.clock import rng
+from lucos.common.clock import now_s, rng
 from lucos.common.errors import LucError, Refused
 from lucos.control.components import AgentComponents
 from lucos.control.controller import Controller
-from lucos.control.federation.directory import Directory
+from lucos.control.federation.directory import Directory, record_name
 from lucos.control.federation.link import UNKNOWN_THERE
 from lucos.control.federation.service import removed_name
 from lucos.control.federation.summary import OUTAGES
+from lucos.environments.records.ves import VES
 from lucos.model.names import VeName
 from lucos.registry.client import Caller
 from lucos.registry.table import Table
@@ -34,17 +37,20 @@ from lucos.sites.copies import holder, origin
 from lucos.sites.copies.records import PROTECTED, RECOVERIES, Protected, Recovery
 from lucos.sites.copies.renames import protected_ves
 from lucos.sites.liveness import serve_probes
+from lucos.sites.replacement.fence import notice_for
 from lucos.sites.shared import endorsements, horizon, replication
 from lucos.sites.shared.log import START, Position, size_bytes
 from lucos.sites.shared.store import CopyCache, require_copy
 from lucos.sites.spans import lost_parts
 from lucos.sites.spans.records import LOSSES, SignedLoss
+from lucos.sites.unfenced import RETURNED, Returned
 
-SERVICE, FOR_REMOVED = "verdicts", "verdicts.removed"
+SERVICE, FOR_REMOVED, RUNNING = "verdicts", "verdicts.removed", "verdicts.running"
 VERDICTS_MAX = 2000
 RELAYED_MAX, RELAYED_BYTES_MAX = 32, 32 * 1024
 """For each issuer. Beyond such a limit, each contact carries another sample."""
 STOP_WAIT_S, ANSWER_S = 20.0, 40.0
+NOTE_S, NOTED_MAX = 10.0, 5
 
 
 class Verdict(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -73,6 +79,13 @@ class News(msgspec.Struct, frozen=True):
     head: Position
     verdicts: Annotated[tuple[Verdict, ...], msgspec.Meta(max_length=VERDICTS_MAX)] = ()
     to_relay: Annotated[tuple[Verdict, ...], msgspec.Meta(max_length=RELAYED_MAX)] = ()
+    upgraded: bool = True
+
+
+class Running(msgspec.Struct, frozen=True):
+    """The VEs that a removed cell has not stopped, with the ids of their standby copies and spans."""
+
+    ves: dict[VeName, frozenset[str]]
 
 
 async def issued(agent: Caller, directory: Directory) -> list[Verdict]:
@@ -107,6 +120,7 @@ class Verdicts(Controller):
         self._agent, self._cache = agent, CopyCache(agent)
         self._stops: dict[str, asyncio.Task[None]] = {}  # by peer
         self._forgotten: set[str] = set()
+        self._noted_s: dict[tuple[str, bool], float] = {}
 
     def start(self) -> None:
         super().start()
@@ -115,7 +129,9 @@ class Verdicts(Controller):
         agent.sites.answer(SERVICE, News, self._answer)
         agent.sites.answer(FOR_REMOVED, NoneType, self._answer_removed)
         agent.sites.answer(endorsements.SERVICE, Position, partial(endorsements.endorsements_since, agent))
-        agent.sites.open_to_removed |= {FOR_REMOVED, endorsements.SERVICE}
+        agent.sites.answer(RUNNING, Running, self._note_return)
+        agent.sites.on_refused.append(self._note_return)
+        agent.sites.open_to_removed |= {FOR_REMOVED, RUNNING, endorsements.SERVICE}
         agent.sites.answer(lost_parts.SERVICE, SignedLoss, lambda *sent: lost_parts.stop_part(agent, *sent))
 
     @property
@@ -126,15 +142,41 @@ class Verdicts(Controller):
         agent = self._agent
         for cell in sorted({*agent.sites.directory.removed.values()} - self._forgotten):
             await RELAYED.delete(agent, horizon.record_of(cell))
-            await horizon.HORIZONS.delete(agent, horizon.record_of(cell))
             self._forgotten.add(cell)
         for outage in await OUTAGES.values(agent):
             if outage.error.endswith(UNKNOWN_THERE):
                 with suppress(LucError):
                     news = await agent.sites.call(outage.cell, FOR_REMOVED, None, News)
-                    if news.verdicts:
-                        await endorsements.learn_keys(agent, outage.cell)
+                    await endorsements.learn_keys(agent, outage.cell)  # also for a holder with 0.4.0
                     await self._take(outage.cell, news)
+                    await agent.sites.call(outage.cell, RUNNING, await self._running(), NoneType)
+
+    async def _running(self) -> Running:
+        ves = [ve for ve in await VES.values(self._agent) if ve.on or ve.stopping]
+        ids = [(it.ve, it.id) for it in await protected_ves(self._agent)]
+        ids += [(ve.name, ve.span.id) for ve in ves if ve.span]
+        return Running({ve.name: frozenset(it for name, it in ids if name == ve.name) for ve in ves})
+
+    async def _note_return(self, peer: str, running: Running | None = None) -> None:
+        agent, sites, kind = self._agent, self._agent.sites, (peer, running is None)
+        if peer in sites.cells or now_s() < self._noted_s.get(kind, -inf) + NOTE_S:
+            return  # no peer sets the write rate
+        self._noted_s[kind] = now_s()
+        with suppress(LucError):  # the cell calls again
+            verdicts = [it for it in (await self._news_for(peer)).verdicts if it.is_final]
+            is_replaced = sites.name == sites.primary and (await notice_for(agent, peer, None)).order
+            ordered = {it.ve for it in verdicts} | {it.recovery.id for it in verdicts if it.recovery}
+            ordered |= {it.loss.loss.span_id for it in verdicts if it.loss}
+
+            def noted(old: Returned | None) -> Returned | None:
+                if not (is_replaced or ordered):
+                    return None
+                if running is None:
+                    return old or Returned(None)
+                ves = (ve for ve, ids in running.ves.items() if is_replaced or ordered & {ve, *ids})
+                return Returned(tuple(sorted(ves)[:NOTED_MAX]))
+
+            await RETURNED.update(agent, record_name(sites.number_of(peer)), noted)
 
     async def exchange(self, cell: str) -> Position:
         """Returns the head of the cell's settings, which saves a call."""
@@ -154,9 +196,8 @@ class Verdicts(Controller):
         head = await replication.head_of(agent, cell)
         ves = {it.id: it.ve for it in await PROTECTED.values(agent) if it.site == cell}
         found = (await origin.recoveries_in(agent, cell)).values() if ves else ()
-        return News(
-            head, tuple(Verdict(cell, agent.sites.name, ves[it.id], it) for it in found if it.id in ves)
-        )
+        verdicts = (Verdict(cell, agent.sites.name, ves[it.id], it) for it in found if it.id in ves)
+        return News(head, (*verdicts,), upgraded=False)
 
     async def _answer(self, peer: str, news: News) -> News:
         await self._take(peer, news)
@@ -196,7 +237,7 @@ class Verdicts(Controller):
                 return
             await replication.end_trouble(self._agent, copy, peer)
             if not pending and len(done) < VERDICTS_MAX:
-                await horizon.advance(self._agent, peer, copy.log)
+                await horizon.advance(self._agent, peer, copy.log, upgraded=news.upgraded)
 
     async def _carry_out(self, peer: str, verdict: Verdict, protected: dict[str, Protected]) -> bool:
         """Returns whether nothing is left to do. Else the next contact retries, and the issuer alerts."""

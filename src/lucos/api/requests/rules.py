@@ -102,7 +102,7 @@ class SiteSettings(Request[SettingsStatus], frozen=True):
 
 
 class DismissLostChanges(Request[None], frozen=True):
-    """Empty this site's list of lost changes."""
+    """Empty this site's list of lost changes, and end its alerts about removed sites."""
 
 
 class PromoteSite(Request[None], frozen=True):

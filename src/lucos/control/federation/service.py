@@ -84,6 +84,7 @@ class Sites:
     `on_contact` runs on one host after each periodic exchange with a cell. `on_admit` runs on the host that
     admits a cell. Its result goes to the new cell's `on_joined` of the same key, which returns text for the
     user. Both run again when a join is resumed. A removed cell may use only the services `open_to_removed`.
+    `on_refused` runs when it asks for another one.
     """
 
     def __init__(self, agent: AgentContext, open_link: OpenLink) -> None:
@@ -100,6 +101,7 @@ class Sites:
         self.on_admit: dict[str, Callable[[Cell], Awaitable[bytes]]] = {}
         self.on_joined: dict[str, Callable[[bytes], Awaitable[str]]] = {}
         self.open_to_removed: set[str] = set()
+        self.on_refused: list[Callable[[str], Awaitable[None]]] = []
         self.heard_s: dict[str, float] = {}
         """When each cell last called this host, by `now_s`."""
         self.changed_s: dict[str, float] = {}
@@ -336,6 +338,8 @@ class Sites:
                 service = (await stream.read()).decode(errors="replace")
             if peer.startswith(_REMOVED):
                 if service not in self.open_to_removed:
+                    for hook in self.on_refused:
+                        await hook(peer)
                     raise unreachable(self.name, UNKNOWN_THERE)
             elif peer not in self.cells or (peer == self.name and service != CALL):
                 raise Refused(f"{self.name} does not know the site {peer}, or has removed it")

@@ -133,11 +133,3 @@ def order_for(context: Context, lost: str, copy: HeldCopy) -> SignedOrder:
     return SignedOrder(
         time_s, msgspec.json.encode(deciding_signer_of(context).sign(messages.PURPOSE, signed))
     )
-
-
-async def warn_of_unknown_signer(context: Context, lost: str, copies: Iterable[HeldCopy]) -> None:
-    proof = deciding_signer_of(context).sign(messages.PURPOSE, b"")
-    if not all(messages.is_signed_by(it.admin_keys, proof, b"") for it in copies if it.data_s):
-        why = f"{lost} may not know your token or password, and learns it if it returns"
-        unless = "with release 0.4.0 in a site, or after luc site promote --new-token, it may boot these VEs"
-        await context.warn(lost, f"{why}; {unless}: then sign with an older one, or keep {lost} off")

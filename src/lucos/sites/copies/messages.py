@@ -7,7 +7,6 @@ from typing import Annotated
 import msgspec
 from msgspec.structs import replace
 
-from lucos.api.auth.signing import Proof
 from lucos.common.errors import Busy
 from lucos.environments.backups.contents import IMAGE, kept_volumes, needed_images
 from lucos.model import VirtualEnvironment
@@ -57,10 +56,6 @@ def with_standby(ve: VirtualEnvironment, setting: str, site: str) -> VirtualEnvi
 
 def signed_bytes(origin: str, holder: str, ve: str, standby_id: str, time_s: float) -> bytes:
     return msgspec.json.encode((origin, holder, ve, standby_id, time_s))
-
-
-def is_signed_by(keys: tuple[bytes, ...], proof: Proof, signed: bytes) -> bool:
-    return any(proof.matches(key, PURPOSE, signed) for key in keys)
 
 
 def protect_command(ve: str) -> str:

@@ -25,12 +25,12 @@ from lucos.sites.copies.holdings import (
     is_due,
     order_for,
     running_elsewhere,
-    warn_of_unknown_signer,
 )
 from lucos.sites.copies.records import PROTECTED
 from lucos.sites.copies.steps import step
 from lucos.sites.liveness import check_silent, is_alive
 from lucos.sites.names.memory import recall, remember
+from lucos.sites.unfenced import signs_with, warn_if_unfenced
 
 PROBE_PAUSE_S = 2.0
 
@@ -98,7 +98,8 @@ async def _chosen(context: Context, request: requests.RecoverSite, state: State)
             await context.warn(site, f"{why}; {hint}")
         if not request.ve:
             await warn_of_uncopied(context, site, state, every)
-        await warn_of_unknown_signer(context, site, chosen)
+    if not all(signs_with(context, it.admin_keys) for it in chosen if it.data_s):
+        await warn_if_unfenced(context, site, is_final=request.site_is_off, is_new_order=False)
     return chosen
 
 

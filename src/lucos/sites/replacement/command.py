@@ -22,7 +22,7 @@ from lucos.control.federation.directory import record_name, replaced_name
 from lucos.control.federation.summary import State, last_known
 from lucos.control.table import operation
 from lucos.sites.copies.approval import approve_or_warn
-from lucos.sites.copies.holdings import best_copies, holdings_of, is_due, order_for, warn_of_unknown_signer
+from lucos.sites.copies.holdings import best_copies, holdings_of, is_due, order_for
 from lucos.sites.copies.profile import PROFILES, Profile
 from lucos.sites.copies.site_loss import warn_of_uncopied
 from lucos.sites.copies.steps import step
@@ -33,6 +33,7 @@ from lucos.sites.shared import entries, replication
 from lucos.sites.shared.changes import publish
 from lucos.sites.shared.quotas import divide_or_warn
 from lucos.sites.shared.store import require_copy
+from lucos.sites.unfenced import warn_if_unfenced
 
 
 @operation(requests.ReplaceSite, needs=Permission.GOVERN, always_audited=True)
@@ -56,7 +57,10 @@ async def replace_site(context: Context, request: requests.ReplaceSite) -> Repla
         return await work.run()
     plan = await work.plan()
     is_free = directory.removed.get(lost[-1]) == replaced_name(site, lost[-1])
-    if request.site_is_off and not is_free:
+    can_fence = not has_joined and not await warn_if_unfenced(
+        context, site, is_final=request.site_is_off, is_new_order=True
+    )
+    if request.site_is_off and (can_fence or not is_free):  # a repetition may have a better signature
         await _free_name(context, site, lost[-1])
     return replace(plan, has_joined=has_joined)
 
@@ -115,7 +119,6 @@ class _Takeover:
         if not (self._request.site_is_off or self._request.restore):
             state = (await last_known(context.agent, [site])).get(site, State())
             await warn_of_uncopied(context, site, state, [it for it in self._every if it.data_s])
-            await warn_of_unknown_signer(context, site, copies)
             await self._warn_of_unannounced(profile)
         return Replacement((*profile.settings(),), (*map(_row, copies),))
 

@@ -13,6 +13,7 @@ from lucos.api.auth.signing import Proof
 from lucos.api.requests.backups import SignedOrder
 from lucos.common.clock import unix_s
 from lucos.common.errors import LucError
+from lucos.common.plain import listed
 from lucos.control.components import AgentComponents
 from lucos.control.context import Context
 from lucos.control.federation.link import decode
@@ -23,12 +24,12 @@ from lucos.model import Event, VeState
 from lucos.model.events import EventKind
 from lucos.registry.table import Table
 from lucos.sites.copies.origin import own_context
-from lucos.sites.shared.endorsements import learn_keys
+from lucos.sites.shared.endorsements import has_lapsed, learn_keys
 from lucos.sites.shared.entries import access_in, admin_keys, encoded, entry
 from lucos.sites.shared.horizon import endorsed_keys, horizons_s
 from lucos.sites.shared.log import Entries
-from lucos.sites.shared.replica import BACKDATED_MAX_S
-from lucos.sites.shared.store import require_copy
+from lucos.sites.shared.replication import ABOUT_CELL, commit, without_rejections
+from lucos.sites.shared.store import require_copy, with_trouble
 
 SERVICE, PURPOSE = "replacement.order", "site replacement"
 REPLACED_CELL = "replaced-cell/"
@@ -65,14 +66,15 @@ async def stop_if_replaced(agent: AgentComponents, cell: str) -> None:
     signed = _signed_bytes(sites.name, sites.number_of(sites.name), notice.order.time_s)
     in_sync_s = max((await horizons_s(agent)).values())
     proof = decode(notice.order.proof, Proof)
-    if proof.delegation and proof.delegation.expires_s < in_sync_s - BACKDATED_MAX_S:
-        return
     await learn_keys(agent, cell)
     keys = {*admin_keys(access_in(log.entries), in_sync_s), *await endorsed_keys(agent, log)}
-    if not any(proof.matches(key, PURPOSE, signed) for key in keys):
-        return
     names = [ve.name for ve in await VES.values(agent) if ve.state is not VeState.STOPPED]
-    if all(await asyncio.gather(*(_stop(agent, name) for name in names))):
+    if has_lapsed(proof, in_sync_s) or not any(proof.matches(key, PURPOSE, signed) for key in keys):
+        why = f"{cell} reports without a valid signature that another server has replaced this site"
+        why = f"{why}; if that is true, luc stop each VE here: {listed(names, 5)}" if names else ""
+        await commit(agent, lambda copy: with_trouble(copy, ABOUT_CELL + cell, why))
+    elif all(await asyncio.gather(*(_stop(agent, name) for name in names))):
+        await commit(agent, without_rejections)
         await FENCED.put(agent, "", unix_s())
         text = "another server has replaced this site, so its VEs are stopped; their disks stay"
         agent.events.record(Event(unix_s(), agent.node, EventKind.WARNING, sites.name, text))

@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import replace
 
 from lucos.access.signatures import verify
 from lucos.api.auth.signing import Proof
@@ -27,11 +28,13 @@ RENEW_S = 86_400.0
 
 
 class Horizon(msgspec.Struct, frozen=True):
-    """At `time_s`, both cells had the settings `head`, with these `admin_keys`."""
+    """At `time_s`, both cells had the settings `head`, with these `admin_keys`. It outlasts a removal."""
 
     time_s: float
     head: Position
     admin_keys: frozenset[bytes]
+    upgraded: bool = False
+    """False for a cell with release 0.4.0."""
 
 
 HORIZONS = Table("shared/horizon/", Horizon)
@@ -63,11 +66,13 @@ def _current(log: Log) -> Horizon:
     return Horizon(unix_s(), log.head, frozenset(admin_keys(access_in(log.entries), unix_s())))
 
 
-async def advance(agent: AgentComponents, cell: str, log: Log) -> None:
+async def advance(agent: AgentComponents, cell: str, log: Log, *, upgraded: bool) -> None:
     """Record that this cell is in sync with `cell`."""
 
     def advanced(old: Horizon | None) -> Horizon:
-        return old if old and old.head == log.head and abs(unix_s() - old.time_s) < RENEW_S else _current(log)
+        if old and (old.head, old.upgraded) == (log.head, upgraded) and abs(unix_s() - old.time_s) < RENEW_S:
+            return old
+        return replace(_current(log), upgraded=upgraded)
 
     await HORIZONS.update(agent, record_of(cell), advanced)
 

@@ -28,6 +28,7 @@ from lucos.sites.shared.quotas import divide_or_warn, divide_outdated
 from lucos.sites.shared.replica import Copy
 from lucos.sites.shared.store import require_copy
 from lucos.sites.shared.tags import SITE_TAGS
+from lucos.sites.unfenced import RETURNED
 
 CHANGES_SHOWN = 10
 
@@ -51,6 +52,8 @@ async def site_settings(context: Context, _: requests.SiteSettings) -> SettingsS
 @operation(requests.DismissLostChanges, needs=Permission.GOVERN, always_audited=True)
 async def dismiss_lost_changes(context: Context, _: requests.DismissLostChanges) -> None:
     await replication.commit(context.agent, lambda copy: replace(copy, lost=()))
+    for record in await RETURNED.records(context.agent):
+        await RETURNED.delete(context.agent, RETURNED.name(record.key))
 
 
 @operation(requests.PromoteSite, needs=Permission.GOVERN, always_audited=True)

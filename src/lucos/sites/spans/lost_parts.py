@@ -22,6 +22,7 @@ from lucos.registry import client
 from lucos.sites.shared.horizon import check_admin, check_verdict
 from lucos.sites.spans.coordinator import ask
 from lucos.sites.spans.records import LOSSES, Loss, SignedLoss
+from lucos.sites.unfenced import warn_if_unfenced
 
 SERVICE, PURPOSE = "spans.lost", "lost part"
 
@@ -31,6 +32,7 @@ async def declare_lost(context: Context, span: Span, site: str) -> None:
     proof = deciding_signer_of(context).sign(PURPOSE, payload := msgspec.json.encode(loss))
     await check_admin(context.agent, proof, PURPOSE, payload)
     await LOSSES.update(context.agent, loss.name, lambda _: SignedLoss(loss, proof, span.revision))
+    await warn_if_unfenced(context, site, is_final=True, is_new_order=site not in context.agent.sites.cells)
 
 
 async def stands(agent: client.Caller, loss: Loss) -> bool:

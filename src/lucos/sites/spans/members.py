@@ -92,6 +92,7 @@ async def drop_members(context: Context, name: str, sites: Collection[str], *, l
                 raise Refused(f"{site} may still run VMs of {name}: {part.message}", hint=hint)
             if site in context.agent.sites.cells:
                 await check_silent(context.agent, site)
+            if site in (*context.agent.sites.cells, *context.agent.sites.directory.removed.values()):
                 await declare_lost(context, span, site)
         elif part.span and part.span.id == span.id and here in part.members:
             if part.vms:

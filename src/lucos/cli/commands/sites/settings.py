@@ -20,7 +20,10 @@ SiteName = Annotated[str, typer.Argument(help="An autonomous site.")]
 
 
 @command(app, "luc site settings")
-def settings(cli: Cli, dismiss: Annotated[bool, "Then empty the list of lost changes."] = False) -> None:
+def settings(
+    cli: Cli,
+    dismiss: Annotated[bool, "Then dismiss the lost changes, and the alerts about removed sites."] = False,
+) -> None:
     """Show the primary site, and the latest, lost and rejected changes of the shared settings."""
     status = cli.call(requests.SiteSettings())
     cli.show(status, lambda: _status_lines(status))
