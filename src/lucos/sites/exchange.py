@@ -24,7 +24,7 @@ from lucos.cluster.etcd.member import authority_key
 from lucos.cluster.etcd.state_file import known_voters
 from lucos.cluster.site_entry import publish
 from lucos.common.clock import now_s, rng, unix_s
-from lucos.common.errors import LucError, Refused, Unreachable
+from lucos.common.errors import LucError, Refused, UnknownObject, Unreachable
 from lucos.common.plain import one_line
 from lucos.control.agent import AgentContext
 from lucos.control.backup_targets import last_backups_s
@@ -324,7 +324,7 @@ class SiteExchange(Controller):
     async def _visit(self, cell: str) -> None:
         lost = sorted(self._lost & self._sites.cells.keys())
         query = query_of(self._sites, rng().sample(lost, min(len(lost), ENTRIES_MAX)))
-        with suppress(Unreachable):
+        with suppress(Unreachable, UnknownObject):  # the cell may be removed meanwhile
             if not await contact(self._agent, self._sites, cell, query):
                 self._lost.add(cell)
                 return
