@@ -279,6 +279,23 @@ def test_a_revert_gives_the_disk_the_marks_of_its_seal(vm) -> None:
     assert vm.status().damaged_seals == ("after monday", "monday")
 
 
+def test_a_replica_does_not_mark_the_seals_after_a_sound_revert(vm) -> None:
+    vm.primary.seal("monday")
+    vm.mirror.write(0, memoryview(b"b" * CELL))
+    vm.primary.seal("tuesday")
+    vm.turn()
+    for copy in ("disk", "replica"):
+        with (vm.folder(copy) / "disk.1").open("r+b") as file:
+            file.write(ROT)
+    assert vm.scrub().damaged_seals == ("tuesday",)
+    vm.mirror.revert("monday")
+    vm.mirror.seals.drop("tuesday")
+    vm.primary.seal("wednesday")
+    vm.move("fail_over")
+    assert not vm.scrub().damaged_seals
+    assert read_seal(vm.mirror, "wednesday") == read_seal(vm.mirror, "monday")
+
+
 @pytest.mark.parametrize("marks_max", [0, 100])
 def test_a_repair_clears_the_marks_of_both_copies(vm, marks_max: int) -> None:
     vm.patch.setattr(marks, "MARKS_MAX", marks_max)

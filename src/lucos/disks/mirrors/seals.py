@@ -117,7 +117,7 @@ class Seals:
     ) -> None:
         """See `Mirror.seal`. `modified` returns the bitmap. The base must not change meanwhile.
 
-        `damage` has the marks that arrive with a copy.
+        `damage` has the marks that arrive with a copy. They prevail, as the disk may have been reverted.
         """
         layers = self._layers
         with self._changing():
@@ -132,7 +132,7 @@ class Seals:
             with next_layer(self._local, self._unflushed) as layer:
                 write_durably(layer_file(layers.folder, MODIFIED, layer.number), bitmap := modified())
                 inherited = layers.chain.damage.get(HEAD, {})
-                damage = {it: (damage or {}).get(it, {}) | inherited for it in (seal.id, HEAD)}
+                damage = {it: (damage or {}).get(it, inherited) for it in (seal.id, HEAD)}
                 layers.push(layer, Entry(layers.top.number, seal, layer.number), damage)
                 if sealed:
                     sealed(seal, bitmap)
