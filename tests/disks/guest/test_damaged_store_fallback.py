@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import errno
 from contextlib import closing
+from unittest.mock import patch
 
 import pytest
 from test_asynchronous_replicas import Vm
 from test_asynchronous_replicas import vm as vm
 
 from lucos.actors.disks import BEHIND, ImageTask, Verb
-from lucos.common.errors import Refused, Unreachable
+from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.base_fetch import BaseFetch
 from lucos.disks.mirrors.secondary import Secondary
+from lucos.disks.replicas.secondaries import Secondaries
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.chunks import ChunkRef, digest
 from lucos.images.blobs.fetched import Fetched
@@ -152,3 +155,36 @@ def test_a_loss_during_the_promotion_leaves_no_mixture(vm: Vm) -> None:
         promote(vm)
     assert vm.second.tasks.change(ImageTask(Verb.PROBE, ROOT, BEHIND, "heir", "one"))[1]
     assert (vm.promoted(), vm.promoted_seals()) == (vm.copied, {"one": data})
+
+
+@pytest.mark.parametrize(
+    ("step", "error"),
+    [("probe", ConnectionResetError()), ("promote", OSError(errno.ENOSPC, "No space left on device"))],
+)
+def test_an_interrupted_fallback_stays_open(vm: Vm, step: str, error: OSError) -> None:
+    """After `Refused`, a start would give the replica up."""
+    vm.update()
+    store(vm).delete([overtake(vm)])
+    vm.burn(vm.host)
+    target = (Secondaries, "fallback") if step == "probe" else (Secondary, "promote")
+    for _ in range(2):
+        with patch.object(*target, side_effect=error), pytest.raises(Unreachable):
+            promote(vm)
+    assert vm.promoted() == vm.copied
+
+
+@pytest.mark.parametrize("has_seal", [False, True])
+def test_a_promotion_that_fails_at_its_end_can_be_repeated(vm: Vm, has_seal: bool) -> None:
+    seals = {"one": vm.seal("one")} if has_seal else {}
+    key = fill(vm, 1, b"m")
+    vm.update()
+    overtake(vm)
+    data = stored(vm)
+    store(vm).delete([] if has_seal else [key])
+    vm.burn(vm.host)
+    with patch("lucos.disks.mirrors.secondary.rename_durably", side_effect=OSError), pytest.raises(LucError):
+        promote(vm)
+    for seal in seals:
+        assert vm.second.tasks.change(ImageTask(Verb.PROBE, ROOT, BEHIND, "heir", seal))[1]
+    assert (vm.promoted(), vm.promoted_seals()) == (data, seals)
+    assert not vm.second.disks.opened("heir").local.layers.chain.temporary

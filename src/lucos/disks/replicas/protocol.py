@@ -136,7 +136,7 @@ class Probe(msgspec.Struct, frozen=True):
 class Fallback(msgspec.Struct, frozen=True):
     """The newest whole state of a disk: `version`, or with `of_replica` the replica on top of that.
 
-    With `outage`, an unreachable store has prevented the choice.
+    With `outage`, an unreachable store or replica has prevented the choice.
     """
 
     version: Version
@@ -211,8 +211,11 @@ class RemoteReplica:
             self._ask(connection, Op.REPLICA_PROBE, probe)
 
     def fallback(self, disk: str, latest: Version) -> Fallback | None:
-        with self._patiently() as connection:
-            answer = self._ask(connection, Op.REPLICA_PROBE, Probe(disk, latest, verify=True))
+        try:
+            with self._patiently() as connection:
+                answer = self._ask(connection, Op.REPLICA_PROBE, Probe(disk, latest, verify=True))
+        except (OSError, Unheard) as error:
+            return Fallback(latest, outage=f"the connection to the replica's host was lost: {error}")
         return msgspec.msgpack.decode(answer, type=Fallback) if answer else None
 
     def drop(self) -> None:

@@ -61,14 +61,20 @@ class Recovery:
             self._commit(vm, fence)
             return ()
         # The record stays: by it a repeated request finds the host.
-        with self._reading(records[0]) as replica:
-            base = self._fence_image(vm, fence)
-            stale = behind and self._generations.verdict(records[0].name) == BEHIND
-            if rescue and rescue.latest.root == base.root:
-                base = self._fall_back(base, rescue, fence)
-            elif stale:
-                replica.probe(Probe(fence, base, salvage=True))  # the former host could publish until now
-            replica.promote(Promotion(fence, Label(vm, vm), base, salvage=stale))
+        base = None
+        try:
+            with self._reading(records[0]) as replica:
+                base = self._fence_image(vm, fence)
+                stale = behind and self._generations.verdict(records[0].name) == BEHIND
+                if rescue and rescue.latest.root == base.root:
+                    base = self._fall_back(base, rescue, fence)
+                elif stale:
+                    replica.probe(Probe(fence, base, salvage=True))  # the old host could publish till now
+                replica.promote(Promotion(fence, Label(vm, vm), base, salvage=stale))
+        except Refused as error:
+            if rescue or (base and _fallback_note(base, fence)):  # the store is no substitute for the replica
+                raise Unreachable(error.message) from error
+            raise
         return (records[0].node, note) if (note := _fallback_note(base, fence)) else (records[0].node,)
 
     def _find_rescue(self, vm: str, fence: str) -> _Rescue | None:

@@ -360,19 +360,25 @@ class Secondaries:
         A `failover` first undoes an unfinished update. For `salvage`, see `Promotion`.
         """
         with self._with_data(replica, base.size_bytes) as mirror:
+            undo = None
             if salvage and self._flaw(mirror.local.folder, base):
                 _begin_update(mirror, atomic=True)
+                undo = undo_seal(mirror.local.folder)  # a repetition needs it
                 mirror.reset(base)
             elif failover:
                 _undo_update(mirror, base)
             for seal in mirror.local.layers.chain.temporary:
-                mirror.seals.drop(seal)
+                if not (undo and seal == undo.id):
+                    mirror.seals.drop(seal)
             mirror.promote(folder, base, epoch, own=own, lacking=lacking)
             del self._mirrors[replica]
             self._forget(replica)
             self.gone = True
             for mark in (DISKLESS, PARTIAL, FENCED, COUNTED, PRECOPY):
                 (folder / mark).unlink(missing_ok=True)
+            if undo:
+                with suppress(LucError):  # the agent releases the seals that no record names
+                    mirror.seals.drop(undo.id)
             return mirror
 
     def create_diskless(self, location: Location, base: Version, pool: str) -> str:
