@@ -107,6 +107,21 @@ def test_a_start_awaits_the_verification_and_names_its_result(monkeypatch: pytes
     assert any("it lacks its newest writes, because a.x@7 is damaged" in line for line in story.lines)
 
 
+def test_a_restore_keeps_the_replica_until_its_promotion_is_decided(monkeypatch: pytest.MonkeyPatch) -> None:
+    story = Stopped()
+    replica = story.run_again()
+    kept = story.invariants.latest[VM].writes
+    story.do(requests.Checkpoint("a"))
+    story.write()
+    story.remove(story.home)
+    with monkeypatch.context() as outage:
+        outage.setattr(story.store, "_promote", Mock(side_effect=Unreachable("h9 does not answer")))
+        assert "h9 does not answer" in story.type("restore", requests.Restore("a"), (VM,)).error
+    assert story.store.replicas[VM].host.name == replica
+    story.do(requests.Restore("a"), VM)
+    assert kept <= story.invariants.began[VM]
+
+
 @pytest.mark.parametrize("cause", ["old host", "no taker"])
 def test_only_an_old_host_causes_an_upload(cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
     story = Stopped()

@@ -44,7 +44,7 @@ from lucos.volumes.records import (
     read_named,
 )
 from lucos.volumes.safety import newer_copies
-from lucos.volumes.seals import is_frozen, local_seals, stale_holder, store_seals
+from lucos.volumes.seals import is_frozen, local_seals, refuse_open_promotion, stale_holder, store_seals
 from lucos.volumes.transfers import OnProgress, check, store_images, wait_stored
 
 TRIES_MAX = 5
@@ -375,12 +375,7 @@ class Acquisition:
                     if source == LEFT:
                         text = f"{why}; {error.message}" if why else error.message
                         raise Refused(text, hint=from_store_hint(name, self._spec.id)) from None
-                    if isinstance(error, Unreachable) and await self._store_answers():
-                        # A start from the store would drop the replica, which may be the only whole copy.
-                        raise Refused(
-                            f"the replica of {display_name(name)} is not promoted yet: {error.message}",
-                            hint="try again; if a host is off permanently: luc host rm HOST",
-                        ) from None
+                    await refuse_open_promotion(self._calls, name, error)
                 else:
                     return await self._promoted(name, volume, answer, behind=behind)
         if source == LEFT and volume:
@@ -401,12 +396,6 @@ class Acquisition:
                 hint="bring back its host; if that is lost, repeat luc clone or luc backup restore",
             )
         return _OpenPlan(volume, force=True, behind=not untracked, image=image)
-
-    async def _store_answers(self) -> bool:
-        with suppress(Unreachable):
-            await look_up(self._calls, [])
-            return True
-        return False
 
     async def _promoted(
         self, name: str, volume: Volume, answer: tuple[str, ...], *, behind: bool

@@ -8,7 +8,6 @@ upload, but never the loss of a checkpoint.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
-from contextlib import suppress
 from functools import partial
 from math import inf
 
@@ -20,7 +19,7 @@ from lucos.actors.disks import BEHIND, ImageTask, LocalDisk, SealDisk, Verb
 from lucos.actors.ports import Performed
 from lucos.actors.world import Random
 from lucos.common.backoff import Backoff
-from lucos.common.errors import LucError, Refused
+from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.common.plain import listed
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.volume import EMPTY_SEAL_VERSION, may_be_seal, may_be_volume, seal_image, seal_of
@@ -272,12 +271,27 @@ async def promote_replica(
     reserved = (await change(calls, name, reserve)).current
     assert reserved
     hosts: tuple[str, ...] = ()
-    with suppress(LucError):  # no replica in sync answers
+    try:
         task = ImageTask(Verb.PROMOTE, name, BEHIND if behind else "", reserved.heir)
         hosts = (await change_image(calls, task)).images
+    except LucError as error:  # usually, no replica answers
+        if behind:
+            await refuse_open_promotion(calls, name, error)
     if hosts:
         await change(calls, name, partial(Lineage.promoted, heir=reserved.heir, node=hosts[0]))
     return bool(hosts)
+
+
+async def refuse_open_promotion(calls: Calls, name: str, error: LucError) -> None:
+    """Raise `Refused` if the promotion may still succeed, as going on would drop the replica."""
+    if not isinstance(error, Unreachable):
+        return
+    try:
+        await look_up(calls, [])
+    except Unreachable:  # the image store does not answer at all
+        return
+    why = f"the replica of {display_name(name)} is not promoted yet: {error.message}"
+    raise Refused(why, hint="try again; if a host is off permanently: luc host rm HOST") from None
 
 
 async def is_frozen(calls: Calls, volume: Volume, hosts: Iterable[str]) -> bool:
