@@ -16,7 +16,6 @@ from typing import Any
 from campaign import ServersGround
 from machines import NETWORK
 from routers import LINE_MBIT
-from soak_usage import read_records
 
 from lucos.api import requests
 from lucos.api.answers import VmRow
@@ -37,6 +36,7 @@ from support.history.exclusions import NOT_IN_SITES
 from support.history.model import STOPPED, State, Vm
 from support.history.observation import add_to_layout, as_one_cluster, recorded_state, values_of
 from support.history.refusals import Refusal
+from support.history.server_records import read_records
 from support.history.site_draws import Layout, names_in
 from support.history.stock_servers import SCALE, ServersBackend, delete_remains
 
@@ -211,6 +211,7 @@ class SitesBackend(ServersBackend):
             state.tags.pop(ve_of(vm), None)
         state.trash = {key: name for key, name in state.trash.items() if name not in RESIDENTS}
         add_to_layout(self.layout, site, state, records)
+        self._note_serials(records)
         for ve in values_of(records, VES):
             if any(it.leased and it.durability != REPLICATED for it in ve.vms):
                 self._lossy.update(volumes_of(ve.vms))

@@ -5,28 +5,20 @@ from __future__ import annotations
 import json
 import os
 import re
-import ssl
-import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import suppress
 from pathlib import Path
 
-import msgspec
 from machines import Machine
 
-from hostnet.namespaces import within
-from lucos.actors.ports import Record
-from lucos.actors.real.etcd.client import EtcdClient, EtcdFailed
-from lucos.actors.real.etcd.listings import KeyValue
-from lucos.actors.real.etcd.registry import RECEIPT, RECORD, unpacked
+from lucos.actors.real.etcd.registry import RECEIPT, RECORD
 from lucos.cluster.etcd.defragmentation import SPARE_BYTES_MAX
-from lucos.cluster.etcd.member import client_url
-from lucos.common.errors import Unreachable
 from lucos.control import event_log, journal
 from lucos.environments.backups.former_names import FORMER_NAMES, FORMER_NAMES_MAX
 from lucos.environments.backups.inheritance import HERITAGES, HERITAGES_MAX
 from lucos.volumes.records import VOLUMES
+from support.history.server_records import read_etcd
 from support.history.stock_servers import VMS
 
 GROWTH_MAX = 0.10
@@ -59,29 +51,6 @@ Usage = defaultdict[str, Counter[str]]
 """By resource, the amounts of its parts."""
 Sample = dict[tuple[str, str], Counter[str]]
 """The same by host and resource."""
-
-
-class _Range(msgspec.Struct):
-    kvs: tuple[KeyValue, ...] = ()
-
-
-def _read_etcd(machine: Machine, prefix: str) -> dict[str, KeyValue]:
-    folder = machine.root / "etc/luc"
-    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    tls.load_verify_locations(folder / "ca.pem")
-    tls.load_cert_chain(folder / "host.pem", folder / "host.key")
-    keys = {"key": prefix.encode(), "range_end": prefix.encode() + b"\xff"}
-    with within(machine.init), closing(EtcdClient([client_url(machine.address)], tls)) as etcd:
-        try:
-            found = etcd.ask("/v3/kv/range", keys, _Range, time.monotonic() + 60.0, again=True)
-        except EtcdFailed as error:
-            raise Unreachable(f"etcd on {machine.name}: {error}") from None
-    return {it.key.decode(): it for it in found.kvs}
-
-
-def read_records(machine: Machine) -> dict[str, Record]:
-    found = {key.removeprefix(RECORD): it for key, it in _read_etcd(machine, RECORD).items()}
-    return {key: Record(key, unpacked(it.value), it.version) for key, it in found.items()}
 
 
 def invocations(machine: Machine) -> dict[str, str]:
@@ -131,7 +100,7 @@ def _add_process(usage: Usage, service: str, process: Path, sockets: dict[tuple[
 
 
 def _add_registry(usage: Usage, machine: Machine) -> None:
-    for key, found in _read_etcd(machine, "luc/").items():
+    for key, found in read_etcd(machine, "luc/").items():
         if key.startswith(RECORD + VOLUMES.prefix) and b'"given":true' in found.value:
             usage["tombstones"][key] += 1
         elif not (key.startswith(RECEIPT) and found.lease):  # etcd deletes those after a minute

@@ -11,10 +11,12 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from lucos.actors.ports import Record
 from lucos.api import requests
 from lucos.api.client import Client
 from lucos.common.errors import LucError, UnknownObject
 from lucos.environments.name_lookup import ve_of
+from lucos.environments.records import ves
 from lucos.environments.vefile.reader import parse_ve
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.model import Event
@@ -23,8 +25,10 @@ from lucos.simulator.invariants.cluster import InvariantViolated
 from support.history.draws import COPY, LAN, TAG, TARGET, VES, Answer, Command
 from support.history.exclusions import NOT_ON_SERVERS
 from support.history.model import NOTE, PAUSED, RUNNING, STOPPED, SUSPENDED, Checkpoint, Disk, State, Vm
+from support.history.observation import values_of
 from support.history.runner import History
 from support.history.scale import MEMORY_MIN_MIB, Scale
+from support.history.server_records import read_records
 
 if TYPE_CHECKING:
     from servers import Servers
@@ -56,6 +60,7 @@ class ServersBackend:
         self._state = State()
         self._marks: dict[str, str] = {}  # by volume, the last that was flushed
         self._saved: dict[str, dict[str, str]] = {}  # the marks of checkpoints and backups, by note or id
+        self._serials: dict[str, str] = {}  # by volume; a copy keeps the serial number of its original
         self._fresh: set[str] = set()  # VEs whose boot disks may be ephemeral
 
     def note(self, text: str) -> None:
@@ -150,7 +155,8 @@ class ServersBackend:
         self._check_ledger()
         for vm in (name for name, it in self._state.vms.items() if it.state == RUNNING):
             for volume in self._state.volumes(vm)[ve_of(vm) in self._fresh :]:
-                device = "/dev/vda" if volume == vm else _DEVICE.format(volume.removesuffix(OF_DISK))
+                serial = self._serials.get(volume, volume.removesuffix(OF_DISK))
+                device = "/dev/vda" if volume == vm else _DEVICE.format(serial)
                 wait_until(partial(self._has_device, vm, device), PATIENCE_S, f"{volume} in {vm}", poll_s=2.0)
                 mark = self._in_guest(vm, _READ_MARK.format(device))
                 self.counts["marks checked"] += volume in self._marks
@@ -223,7 +229,12 @@ class ServersBackend:
         for it in self.ask(requests.Disks(set_aside=True)):
             state.trash[it.id] = it.name + (OF_DISK if it.kind == "data" else "")
         state.undoable = {it.ve: {*it.vms, *state.trash.values()} for it in self.ask(requests.Deletions())}
+        self._note_serials(read_records(self._servers.machines[self._hosts[0]]))
         return state, self._new_events(self._hosts[0])
+
+    def _note_serials(self, records: dict[str, Record]) -> None:
+        for ve in values_of(records, ves.VES):
+            self._serials |= {disk.name + OF_DISK: disk.seen_as for vm in ve.vms for disk in vm.disks}
 
     def _new_events(self, host: str) -> list[Event]:
         events: list[Event] = []
