@@ -81,8 +81,11 @@ def preallocate_till(luc: LoadedServers) -> None:
 
 
 def tour(luc: LoadedServers) -> None:
-    """Hosts load code at its first use, and ten minutes of random commands may miss a host."""
-    luc.run("tour", on="h4")
+    """Hosts load code at its first use, and ten minutes of random commands may miss a host.
+
+    The first published port switches forwarding on for good, with the rules that guard it.
+    """
+    luc.run("tour", on="h4", more='[[publish]]\nport = 7\nto = "db"')
     for place in ("hq/h1", "h2", "h3", "shop", "depot"):
         print(f"a VM visits {place}", flush=True)
         luc.luc("h1", "migrate", "tour.db" if place in luc.machines else "tour", place)
