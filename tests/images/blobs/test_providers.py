@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from itertools import pairwise
+from unittest.mock import patch
 
 import pytest
 
 from lucos.common.errors import InputError
 from lucos.images.blobs import Blobs, BlobSettings
-from lucos.images.stores import StoreFailed
+from lucos.images.stores import StoreAway, StoreFailed
 from support.images.memory_store import FaultyStore
 
 SMALL = 4096
@@ -112,6 +113,18 @@ def test_wrong_data_is_never_returned(caplog: pytest.LogCaptureFixture) -> None:
             store.objects[key] = store.objects[key][:-1]
     with pytest.raises(StoreFailed, match=r"cannot be had: . has other data"):
         blobs.open(blob).read(0, len(DATA))
+
+
+@pytest.mark.parametrize("away", [0, 1])
+def test_a_corrupt_copy_is_no_loss_while_another_is_unreachable(away: int) -> None:
+    stores = [FaultyStore(name) for name in "ab"]
+    blobs = Blobs(stores, BlobSettings(replicas=2))
+    snapshot, corrupt = blobs.open(written(blobs)), stores[1 - away]
+    for key in chunks_of(corrupt):
+        corrupt.objects[key] = b"?" + corrupt.objects[key][1:]
+    with patch.object(stores[away], "read_into", side_effect=StoreAway("off")), pytest.raises(StoreAway):
+        snapshot.read(0, SMALL)
+    assert snapshot.read(0, len(DATA)) == DATA
 
 
 def test_a_slow_provider_is_routed_around() -> None:

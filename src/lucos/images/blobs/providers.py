@@ -364,7 +364,7 @@ class Providers:
                 order, key=lambda p: (not p.good(), p.mark not in ref.providers, self._distance(p))
             )
         failures = []
-        kind: type[StoreFailed] = StoreAway
+        kind = StoreFailed
         for prefix in PREFIXES:
             for provider in order:
                 try:
@@ -374,7 +374,6 @@ class Providers:
                 except WrongData as error:
                     log.warning("chunk %s of %s: %s", ref.hash.hex(), provider.store.name, error)
                     failures.append(f"{provider.store.name} has other data ({error})")
-                    kind = StoreFailed
                     provider.report_damage(ref.key)
                 except StoreFailed as error:
                     if media_error(error):
@@ -382,8 +381,7 @@ class Providers:
                     failures.append(error.message)
                     if isinstance(error, StoreAway):
                         order = [other for other in order if other is not provider]
-                    else:
-                        kind = StoreFailed
+                        kind = StoreAway  # it may have a good copy
         why = "; ".join(dict.fromkeys(failures))
         if not why:
             raise StoreFailed(f"chunk {ref.hash.hex()} cannot be had: no provider has it")
