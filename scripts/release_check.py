@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import fcntl
 import os
 import re
 import signal
@@ -20,6 +19,8 @@ from typing import IO
 
 from release_record import FAILED, FOLDER, INTERRUPTED, NOT_RUN, PASSED, Results, hash_files
 from suites import ROOT, Suite, load_suites
+
+from lucos.common.file_locks import try_lock
 
 # A shell condition, and what is missing if it fails.
 REQUIREMENTS = {
@@ -170,9 +171,7 @@ def main() -> None:
     if not asked.status:
         FOLDER.mkdir(parents=True, exist_ok=True)
         with (FOLDER / "lock").open("w") as lock:
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
+            if not try_lock(lock):
                 sys.exit("error: a release check or its suite is still running here: see make release-status")
             Runner(Results(), lock).run(suites, max(asked.jobs, 1))
     sys.exit(not report(Results(), suites))

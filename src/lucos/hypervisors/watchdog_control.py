@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import subprocess
 import sys
@@ -13,6 +12,7 @@ from pathlib import Path
 from lucos.actors.ports import Curb, Guard
 from lucos.common.atomic_files import write_atomically
 from lucos.common.child_processes import run_program
+from lucos.common.file_locks import try_lock
 from lucos.hypervisors import watchdog
 
 
@@ -62,9 +62,8 @@ def _ensure(guard: Path, records: Path | None) -> None:
     guard.parent.mkdir(parents=True, exist_ok=True)
     lock = os.open(_lock(guard, records), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return
+        if not try_lock(lock):
+            return
     finally:
         os.close(lock)
     quiet = subprocess.DEVNULL

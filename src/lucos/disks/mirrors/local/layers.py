@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
@@ -15,6 +14,7 @@ import msgspec
 
 from lucos.common.atomic_files import sync_folder
 from lucos.common.errors import OperationFailed, Refused
+from lucos.common.file_locks import try_lock
 from lucos.disks.mirrors.local.blocks import BLOCKS, PAGE_CHUNKS, PAGE_SHIFT, WHOLE, Blocks, block_runs
 from lucos.disks.mirrors.local.chain import (
     CHAIN,
@@ -267,7 +267,5 @@ class MirrorLocked(Refused):
 
 
 def lock_mirror(fd: int, folder: Path) -> None:
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        raise MirrorLocked(f"the mirror in {folder} is open in another process") from None
+    if not try_lock(fd):
+        raise MirrorLocked(f"the mirror in {folder} is open in another process")
