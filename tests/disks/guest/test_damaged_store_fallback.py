@@ -173,6 +173,30 @@ def test_an_interrupted_fallback_stays_open(vm: Vm, step: str, error: OSError) -
     assert vm.promoted() == vm.copied
 
 
+@pytest.mark.parametrize("error", [OSError(errno.ENOSPC, "No space left on device"), StoreAway("h4 is off")])
+def test_a_transient_failure_does_not_cost_the_checkpoints_of_a_stale_replica(vm: Vm, error) -> None:
+    seals = {"one": vm.seal("one")}
+    vm.update()
+    overtake(vm)
+    data = stored(vm)
+    vm.burn(vm.host)
+    with (
+        patch.object(Secondary, "_take", side_effect=error),
+        pytest.raises(Unreachable, match=r"is (full|off)"),
+    ):
+        promote(vm)
+    assert (vm.promoted(), vm.promoted_seals()) == (data, seals)
+
+
+def test_a_replica_on_a_broken_drive_does_not_block_the_start(vm: Vm) -> None:
+    vm.seal("one")
+    vm.update()
+    overtake(vm)
+    vm.burn(vm.host)
+    with patch.object(Secondary, "_take", side_effect=OSError(errno.EIO, "")), pytest.raises(Refused):
+        promote(vm)
+
+
 @pytest.mark.parametrize("has_seal", [False, True])
 def test_a_promotion_that_fails_at_its_end_can_be_repeated(vm: Vm, has_seal: bool) -> None:
     seals = {"one": vm.seal("one")} if has_seal else {}

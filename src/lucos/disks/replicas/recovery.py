@@ -19,11 +19,19 @@ from lucos.compat.disk_journals import read_journal, replay
 from lucos.disks.guest.folders import Label
 from lucos.disks.guest.generations import Generations, Journal, display_name
 from lucos.disks.mirrors import Mirror, MirrorSettings
-from lucos.disks.replicas.protocol import OVERTAKEN, RECOVERED_NOTE, Fallback, Probe, Promotion, RemoteReplica
+from lucos.disks.replicas.protocol import (
+    OVERTAKEN,
+    RECOVERED_NOTE,
+    Fallback,
+    Probe,
+    Promotion,
+    RemoteReplica,
+    Unheard,
+)
 from lucos.disks.replicas.records import taken
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue
-from lucos.images.stores.base import NoObject
+from lucos.images.stores.base import NoObject, StoreAway, StoreFull
 from lucos.images.stores.wire import Dialler
 
 log = logging.getLogger(__name__)
@@ -72,7 +80,9 @@ class Recovery:
                     replica.probe(Probe(fence, base, salvage=True))  # the old host could publish till now
                 replica.promote(Promotion(fence, Label(vm, vm), base, salvage=stale))
         except Refused as error:
-            if rescue or (base and _fallback_note(base, fence)):  # the store is no substitute for the replica
+            # After a refusal, the VM starts from the store, and the replica is dropped with its seals.
+            is_transient = isinstance(error.__cause__, StoreFull | StoreAway | Unheard | OSError)
+            if rescue or (behind and is_transient) or (base and _fallback_note(base, fence)):
                 raise Unreachable(error.message) from error
             raise
         return (records[0].node, note) if (note := _fallback_note(base, fence)) else (records[0].node,)
