@@ -43,6 +43,7 @@ from lucos.sites.outage_watch import OutageWatch
 from lucos.sites.replacement.controller import SiteReplacement
 from lucos.sites.rollouts.controller import RolloutController
 from lucos.sites.shared.controller import SettingsSync
+from lucos.sites.shared.store import CopyCache
 from lucos.sites.tls_link import TlsLink
 from lucos.sites.trials.controller import Trials
 from lucos.sites.verdicts import Verdicts
@@ -73,6 +74,7 @@ class Agent(AgentComponents):
         self.backups = BackupRunner(self)
         self.web = WebService(self)
         self.services = Services()
+        self.services.add(CopyCache(self))
         self.services.add(WorkerPinStore(self), PinStore)
         self.registry_supervisor = self.services.add(RegistrySupervisor(self, self.note))
         self.power = self.services.add(PowerService(self, switches, machine), PowerControl)

@@ -56,7 +56,7 @@ class SettingsSync(Controller):
     ) -> None:
         super().__init__()
         self._enforce_script, self._exchange_verdicts = enforce_script, exchange_verdicts
-        self._agent, self._cache = agent, agent.services.add(CopyCache(agent))
+        self._agent, self._cache = agent, agent.services[CopyCache]
         self._has_rules = False
         self._applied: object = None
         self._repeat_s = -inf
