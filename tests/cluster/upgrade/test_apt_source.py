@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import shutil
 import threading
 from functools import partial
@@ -96,6 +97,14 @@ def test_other_forms_of_a_source_work_beside_a_broken_one(repository, uri):
         f"Types: deb\nURIs: {uri}\nSuites: luc\nComponents: main\nSigned-By: {repository.root}/luc.asc\n"
     )
     assert fetch() == "0.5.0+1"
+
+
+def test_the_command_waits_for_the_daily_job_of_apt(repository):
+    fetch()
+    with (repository.root / "var/lib/apt/lists/lock").open("w") as lock:
+        fcntl.lockf(lock, fcntl.LOCK_EX)
+        with apt_source.fetched_package("", lambda text: "waiting for process" in text and lock.close()):
+            assert lock.closed
 
 
 def test_a_changed_package_is_neither_taken_nor_signed_again(repository):

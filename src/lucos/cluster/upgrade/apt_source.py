@@ -6,8 +6,10 @@ import os
 import re
 import shutil
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
@@ -58,7 +60,7 @@ def fetched_package(wanted: str, say: Callable[[str], None]) -> Iterator[Package
         if not try_lock(lock):
             raise Busy("luc cluster upgrade already runs on this host", hint="wait for that")
         say("reading apt's sources")
-        yield _download(_verified_offer(wanted), say)
+        yield _download(_verified_offer(wanted, say), say)
 
 
 def _versions(*options: str) -> list[tuple[str, str]]:
@@ -67,10 +69,22 @@ def _versions(*options: str) -> list[tuple[str, str]]:
     return re.findall(rf"^ *{NAME} \| +(\S+) \| (.* Packages)$", table, re.MULTILINE)
 
 
-def _source_files() -> set[Path]:
+def _update(say: Callable[[str], None], *options: str) -> ProgramResult:
+    """apt has no option to wait for the lock of its lists, which its daily job takes."""
+    for attempt in count():
+        done = _apt("apt-get", *options, "update")
+        if not (holder := re.search(r"Could not get lock .* held by (process .*)", done.stderr)):
+            break
+        if not attempt:
+            say(f"waiting for {holder[1]}, which has locked apt's lists")
+        time.sleep(1.0)
+    return done
+
+
+def _source_files(say: Callable[[str], None]) -> set[Path]:
     """The files that configure a source of the package."""
     # A new source has no lists yet.
-    failure = "" if _versions() else _complaints(_apt("apt-get", "update"))
+    failure = "" if _versions() else _complaints(_update(say))
     indexes = {index for _, index in _versions()}
     table = _apt("apt-get", "indextargets", "--format", "$(DESCRIPTION)|$(SOURCESENTRY)").stdout
     if files := {Path(file) for index, file in re.findall(r"(.*)\|(.*):\d+", table) if index in indexes}:
@@ -81,9 +95,9 @@ def _source_files() -> set[Path]:
     )
 
 
-def _verified_offer(wanted: str) -> _Offer:
+def _verified_offer(wanted: str, say: Callable[[str], None]) -> _Offer:
     with TemporaryDirectory() as sources:
-        for number, file in enumerate(sorted(_source_files())):
+        for number, file in enumerate(sorted(_source_files(say))):
             if option := _UNVERIFIED.search(file.read_text(errors="replace")):
                 raise Refused(
                     f"{file} has the option {option[1]}, so apt does not authenticate the source",
@@ -91,7 +105,7 @@ def _verified_offer(wanted: str) -> _Offer:
                 )
             Path(sources, f"{number}{file.suffix}").symlink_to(file)
         options = (*_OPTIONS, f"-oDir::Etc::SourceParts={sources}")
-        _check(_apt("apt-get", *options, "update", "--error-on=any"), f"verify the source of {NAME}")
+        _check(_update(say, *options, "--error-on=any"), f"verify the source of {NAME}")
         version = _choose([version for version, _ in _versions(*options)], wanted)
         found = _apt("apt-get", *options, "download", "--print-uris", f"{NAME}={version}", cwd=sources)
     _check(found, f"find {NAME} {version}")
@@ -145,5 +159,7 @@ def _complaints(done: ProgramResult) -> str:
 
 def _check(done: ProgramResult, action: str) -> None:
     if done.returncode:
-        hint = "no host was changed; the same command continues once that is fixed"
+        hint = (
+            f"fix that and repeat the command, or name a package file, such as the last download in {CACHE}"
+        )
         raise OperationFailed(f"apt cannot {action}: {_complaints(done)}", hint=hint)
