@@ -80,5 +80,5 @@ bench-sim: image  ## simulator, schedulers and overlay measured; LUC_DATA: folde
 bench-images: setup  ## the image store measured beside its peers, in TMPDIR; BENCH=PART...: some of it
 	@$(BIN)/python -m benchmarks.images $(BENCH)
 
-clean:  ## take labs down and remove what make made here (system packages and images stay)
+clean:  ## take labs down and remove what make made here (system packages, images and the apt repository stay)
 	@scripts/clean.sh

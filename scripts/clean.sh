@@ -11,7 +11,8 @@ for name in lab_list():
     lab_down(name, print)
 PYTHON
 fi
-rm -rf .venv build dist src/*.egg-info demo-report.json campaign-report.json
+# dist/repository stays: it has the published releases.
+rm -rf .venv build dist/luc_*.deb src/*.egg-info demo-report.json campaign-report.json
 rm -rf packaging/page/{node_modules,build} src/lucos/web/static/vendor src/lucos/disks/nbd/core/core-*.so
 rm -rf .mypy_cache .pytest_cache .ruff_cache .hypothesis .import_linter_cache
 find . -name __pycache__ -type d -prune -exec rm -rf {} +
