@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.api import requests
-from lucos.common.errors import Refused, Unreachable
+from lucos.common.errors import OperationFailed, Refused, Unreachable
 from lucos.hosts.replica_handover import hand_replicas_over
 from lucos.simulator.agent import SimulatedAgent
 from lucos.volumes import manager
@@ -120,6 +120,18 @@ def test_a_restore_keeps_the_replica_until_its_promotion_is_decided(monkeypatch:
     assert story.store.replicas[VM].host.name == replica
     story.do(requests.Restore("a"), VM)
     assert kept <= story.invariants.began[VM]
+
+
+def test_a_start_gives_up_a_failing_replica_only_without_checkpoints(monkeypatch: pytest.MonkeyPatch) -> None:
+    story = Stopped()
+    replica = story.run_again()
+    story.do(requests.Checkpoint("a"))
+    story.remove(story.home)
+    monkeypatch.setattr(story.store, "_promote", Mock(side_effect=OperationFailed("its drive is full")))
+    assert "its drive is full" in story.type("start", requests.Start(VM, from_store=True), (VM,)).error
+    assert story.store.replicas[VM].host.name == replica
+    story.do(requests.Forget("a", 1))
+    story.do(requests.Start(VM, from_store=True), VM)
 
 
 @pytest.mark.parametrize("cause", ["old host", "no taker"])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import shutil
 from contextlib import suppress
 from pathlib import Path
@@ -25,13 +24,6 @@ def measure_drive(folder: Path, reclaimable_bytes: int = 0) -> Drive:
     usage = shutil.disk_usage(folder)
     available_bytes = max(usage.free + reclaimable_bytes - spare_bytes(usage.total), 0)
     return Drive(available_bytes, usage.free < min(FULL_SHARE * usage.total, FULL_BYTES))
-
-
-def is_out_of_space(error: BaseException | None) -> bool:
-    """Whether a full drive or quota has caused this error."""
-    while error and not isinstance(error, OSError):
-        error = error.__cause__
-    return isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
 def reserve_bytes(size_bytes: int) -> int:

@@ -375,7 +375,7 @@ class Acquisition:
                     if source == LEFT:
                         text = f"{why}; {error.message}" if why else error.message
                         raise Refused(text, hint=from_store_hint(name, self._spec.id)) from None
-                    await refuse_open_promotion(self._calls, name, error)
+                    await refuse_open_promotion(self._calls, lineage, error)
                 else:
                     return await self._promoted(name, volume, answer, behind=behind)
         if source == LEFT and volume:

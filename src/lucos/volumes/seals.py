@@ -19,7 +19,7 @@ from lucos.actors.disks import BEHIND, ImageTask, LocalDisk, SealDisk, Verb
 from lucos.actors.ports import Performed
 from lucos.actors.world import Random
 from lucos.common.backoff import Backoff
-from lucos.common.errors import LucError, Refused, Unreachable
+from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.common.plain import listed
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.volume import EMPTY_SEAL_VERSION, may_be_seal, may_be_volume, seal_image, seal_of
@@ -276,22 +276,27 @@ async def promote_replica(
         hosts = (await change_image(calls, task)).images
     except LucError as error:  # usually, no replica answers
         if behind:
-            await refuse_open_promotion(calls, name, error)
+            await refuse_open_promotion(calls, lineage, error)
     if hosts:
         await change(calls, name, partial(Lineage.promoted, heir=reserved.heir, node=hosts[0]))
     return bool(hosts)
 
 
-async def refuse_open_promotion(calls: Calls, name: str, error: LucError) -> None:
+async def refuse_open_promotion(calls: Calls, lineage: Lineage, error: LucError) -> None:
     """Raise `Refused` if the promotion may still succeed, as going on would drop the replica."""
-    if not isinstance(error, Unreachable):
+    if not isinstance(error, Unreachable | OperationFailed):
         return
     try:
         await look_up(calls, [])
     except Unreachable:  # the image store does not answer at all
         return
-    why = f"the replica of {display_name(name)} is not promoted yet: {error.message}"
-    raise Refused(why, hint="try again; if a host is off permanently: luc host rm HOST") from None
+    why = f"the replica of {display_name(lineage.name)} is not promoted yet: {error.message}"
+    if isinstance(error, Unreachable):
+        raise Refused(why, hint="try again; if a host is off permanently: luc host rm HOST") from None
+    kept = {it.id for it in lineage.seals.values() if not (it.head or it.abandoned)}
+    if kept & await local_seals(calls, [lineage]):
+        hint = "it has the last copy of checkpoints: fix that, or delete them with luc checkpoint rm"
+        raise Refused(why, hint=hint) from None
 
 
 async def is_frozen(calls: Calls, volume: Volume, hosts: Iterable[str]) -> bool:

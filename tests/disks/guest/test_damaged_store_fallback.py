@@ -11,7 +11,7 @@ from test_asynchronous_replicas import Vm
 from test_asynchronous_replicas import vm as vm
 
 from lucos.actors.disks import BEHIND, ImageTask, Verb
-from lucos.common.errors import LucError, Refused, Unreachable
+from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.mirrors.base import Base
 from lucos.disks.mirrors.base_fetch import BaseFetch
@@ -22,6 +22,7 @@ from lucos.images.blobs.chunks import ChunkRef, digest
 from lucos.images.blobs.fetched import Fetched
 from lucos.images.blobs.headers import HEADER_BYTES, version_key
 from lucos.images.blobs.maintenance.garbage_collection import collect
+from lucos.images.drive import Drive
 from lucos.images.stores import StoreAway
 from support.images.disk_hosts import CHUNK, ROOT
 
@@ -151,7 +152,7 @@ def test_a_loss_during_the_promotion_leaves_no_mixture(vm: Vm) -> None:
     key, reset = overtake(vm), Secondary.reset
     vm.burn(vm.host)
     vm.patch.setattr(Secondary, "reset", lambda *args: store(vm).delete([key]) or reset(*args))
-    with pytest.raises(Refused, match="no provider has it"):
+    with pytest.raises(OperationFailed, match="no provider has it"):
         promote(vm)
     assert vm.second.tasks.change(ImageTask(Verb.PROBE, ROOT, BEHIND, "heir", "one"))[1]
     assert (vm.promoted(), vm.promoted_seals()) == (vm.copied, {"one": data})
@@ -173,28 +174,22 @@ def test_an_interrupted_fallback_stays_open(vm: Vm, step: str, error: OSError) -
     assert vm.promoted() == vm.copied
 
 
-@pytest.mark.parametrize("error", [OSError(errno.ENOSPC, "No space left on device"), StoreAway("h4 is off")])
-def test_a_transient_failure_does_not_cost_the_checkpoints_of_a_stale_replica(vm: Vm, error) -> None:
+@pytest.mark.parametrize(
+    ("step", "fault", "error"),
+    [
+        ("measure_drive", {"return_value": Drive(0, True)}, OperationFailed),
+        ("Secondary._take", {"side_effect": StoreAway("h4 is off")}, Unreachable),
+    ],
+)
+def test_a_full_drive_or_an_outage_leaves_a_stale_replica_its_checkpoints(vm: Vm, step, fault, error) -> None:
     seals = {"one": vm.seal("one")}
     vm.update()
     overtake(vm)
     data = stored(vm)
     vm.burn(vm.host)
-    with (
-        patch.object(Secondary, "_take", side_effect=error),
-        pytest.raises(Unreachable, match=r"is (full|off)"),
-    ):
+    with patch(f"lucos.disks.mirrors.secondary.{step}", **fault), pytest.raises(error, match=r"reserved|off"):
         promote(vm)
     assert (vm.promoted(), vm.promoted_seals()) == (data, seals)
-
-
-def test_a_replica_on_a_broken_drive_does_not_block_the_start(vm: Vm) -> None:
-    vm.seal("one")
-    vm.update()
-    overtake(vm)
-    vm.burn(vm.host)
-    with patch.object(Secondary, "_take", side_effect=OSError(errno.EIO, "")), pytest.raises(Refused):
-        promote(vm)
 
 
 @pytest.mark.parametrize("has_seal", [False, True])

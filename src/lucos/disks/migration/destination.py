@@ -20,8 +20,7 @@ from lucos.disks.replicas.state import State
 from lucos.disks.state.guest_disk import GuestDisk
 from lucos.disks.state.record import DiskState
 from lucos.disks.state.served_disks import ServedDisks
-from lucos.images.drive import is_out_of_space
-from lucos.images.stores.base import NoObject, StoreFailed, StoreFull
+from lucos.images.stores import NoObject, StoreFailed
 
 
 class MigrationDestination:
@@ -180,9 +179,5 @@ class MigrationDestination:
                     self._disks.replication.secondaries.promote(
                         replica, folder.path, base, base.epoch, failover=True, salvage=promotion.salvage
                     ).close()
-            except (OSError, LucError) as error:
-                if is_out_of_space(error):
-                    raise StoreFull("its drive is full (luc pool ls shows the free space)") from error
-                if isinstance(error, OSError):
-                    raise OperationFailed(f"its drive fails: {error.strerror}") from error
-                raise
+            except OSError as error:
+                raise OperationFailed(f"its drive fails: {error.strerror}") from error

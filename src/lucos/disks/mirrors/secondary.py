@@ -22,6 +22,7 @@ from lucos.disks.mirrors.local.masks import CLEAN, ELSEWHERE, WHOLE
 from lucos.disks.mirrors.mirror import Mirror
 from lucos.images.blobs import Snapshot, Version
 from lucos.images.blobs.chunks import digest
+from lucos.images.drive import measure_drive
 from lucos.images.peers import Peers
 from lucos.images.stores.base import Data, StoreAway, StoreFailed
 
@@ -134,6 +135,8 @@ class Secondary(Mirror):
             if compare:
                 self.read_into(memoryview(present), start + begin)
             if not compare or present != data[begin:end]:
+                if measure_drive(local.folder).available_bytes < end - begin:
+                    raise OSError(errno.ENOSPC, "the rest of its space is reserved for guests")
                 self.write(start + begin, data[begin:end])
 
     def promote(

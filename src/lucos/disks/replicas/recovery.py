@@ -31,7 +31,7 @@ from lucos.disks.replicas.protocol import (
 from lucos.disks.replicas.records import taken
 from lucos.images.blobs import Blobs, Version
 from lucos.images.blobs.catalogue import Catalogue
-from lucos.images.stores.base import NoObject, StoreAway, StoreFull
+from lucos.images.stores.base import NoObject, StoreAway
 from lucos.images.stores.wire import Dialler
 
 log = logging.getLogger(__name__)
@@ -69,7 +69,7 @@ class Recovery:
             self._commit(vm, fence)
             return ()
         # The record stays: by it a repeated request finds the host.
-        base = None
+        base, stale = None, False
         try:
             with self._reading(records[0]) as replica:
                 base = self._fence_image(vm, fence)
@@ -81,9 +81,11 @@ class Recovery:
                 replica.promote(Promotion(fence, Label(vm, vm), base, salvage=stale))
         except Refused as error:
             # After a refusal, the VM starts from the store, and the replica is dropped with its seals.
-            is_transient = isinstance(error.__cause__, StoreFull | StoreAway | Unheard | OSError)
+            is_transient = isinstance(error.__cause__, StoreAway | Unheard | OSError)
             if rescue or (behind and is_transient) or (base and _fallback_note(base, fence)):
                 raise Unreachable(error.message) from error
+            if stale:
+                raise OperationFailed(error.message) from error
             raise
         return (records[0].node, note) if (note := _fallback_note(base, fence)) else (records[0].node,)
 

@@ -15,7 +15,6 @@ from typing import TypeVar
 import msgspec
 
 from lucos.common.errors import AlreadyExists, InputError, Refused, UnknownObject
-from lucos.images.drive import is_out_of_space
 from lucos.images.mounts import unmounted
 from lucos.images.stores.addresses import S3, folder_of, open_bucket
 from lucos.images.stores.base import ChunkStore, Data, NoObject, StoreAway, StoreFailed, StoreUnusable
@@ -261,7 +260,7 @@ class Objects:
         except StoreFailed as error:
             if isinstance(self._store, SiteStore):  # the other site has explained it
                 raise
-            if is_out_of_space(error):
+            if isinstance(cause := error.__cause__, OSError) and cause.errno in (errno.ENOSPC, errno.EDQUOT):
                 cure = f"free {SPARE_BYTES >> 20} MiB on its drive, which luc backup prune needs"
                 raise self._full(cure) from error
             self.check_there()
