@@ -9,6 +9,7 @@ import pytest
 import typer
 from fake_agent import WEB1
 
+from lucos import __version__
 from lucos.api import requests
 from lucos.api.web import Role
 from lucos.common.errors import Refused
@@ -16,7 +17,7 @@ from support.command_lines import resolve_command
 from support.machines.releases import COMMITS
 
 
-@pytest.mark.parametrize("release", sorted(COMMITS.keys() - {"0.1.0", "0.2.0"}))
+@pytest.mark.parametrize("release", sorted(COMMITS.keys() - {"0.1.0", "0.2.0", __version__}))
 def test_every_released_command_and_option_still_parses(release):
     lines = Path(__file__).with_name(f"commands_{release}.txt").read_text().splitlines()
     for path, _, parameters in (line.partition(": ") for line in lines if ": " in line):

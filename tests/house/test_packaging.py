@@ -75,7 +75,7 @@ def test_the_package_brings_every_program_that_the_product_runs() -> None:
 def test_the_changelog_starts_with_this_version_and_has_the_commit_of_each_release() -> None:
     headings = re.findall(r"^## (.*)", CHANGELOG, re.MULTILINE)
     assert headings[0].split()[0] == __version__
-    assert [it for it in headings if it != f"{__version__} (unreleased)"] == [*COMMITS]
+    assert headings[1:] == [it for it in COMMITS if it != __version__]  # no commit can name itself
 
 
 @pytest.mark.slow
