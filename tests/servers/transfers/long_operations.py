@@ -44,7 +44,7 @@ BY_PACKS = {"backup_create", "backup_verify", "backup_export"}
 # These can move data too, mostly by the transfer of a case, but have no case of their own.
 UNTESTED = """
     ApplyPart AttachDisk BrowseBackup CollectImages Deploy Disk Edit HostPowerOff PassPackage PruneBackups
-    RecoverCopy ReplaceSite TakeOverCopy
+    AddOffer RecoverCopy ReplaceSite TakeOverCopy
     Reboot RecoverSite Rename RestoreLuc RevertDisk RevertImage ScrubDisk SendPart TagVersion Undo"""
 NO_TRANSFER = """
     AbortSplit AddDevices AddGroup AddLan AddPool AddReceiver AddSchedule AddSource AddTarget AddUser Adopt
@@ -55,7 +55,7 @@ NO_TRANSFER = """
     ApplyRollout PauseRollout ResumeRollout UndoRollout RemoveRollout
     InstallPackage Invite Kill Leave Load Login Pause Prioritize PromoteSite Purge RecordPart Release
     ReleaseOrphans Remove RemoveBmc RemoveDevices RemoveGroup RemoveLan RemovePool RemoveQuota
-    OfferTarget
+    OfferTarget RemoveOffer
     RemoveReceiver RemoveSchedule RemoveSite RemoveSource RemoveTarget RemoveToken RemoveTotp RemoveUser
     RenewKeys ResetSiteAdmin ResizeDisk RevokeInSite Screen SetBmc SetGroup SetPassword AdmitSite TagSites
     SetPowerSaving SetQuota SetRole SetSubnetPool ShowTargetKey SiteJoin SiteLogin SiteLogout TagDisk
