@@ -89,7 +89,7 @@ def split(luc):
 def site_split(luc, size_mib):
     """Each chunk has one copy in each site, and nantes needs two."""
     data, boot = luc.run_filled("shop", "h2", 2 * size_mib), luc.boot_id("shop")
-    luc.luc("h1", "checkpoint create shop")
+    luc.luc("h1", "checkpoint create shop.db")  # that of a whole VE would stay in the pools
     wait("a plan without obstacles", lambda: luc.luc("h1", "site split nantes"))
     yield Command("h1", "site split nantes --yes")
     luc.machines["h1"].cut()

@@ -235,7 +235,7 @@ def backed_up(luc, size_mib):
 
 @cache
 def _back_up(luc, size_mib):
-    data = luc.run_filled("lost", "", size_mib)
+    data = luc.run_filled("lost", "", 2 * size_mib)  # h3 restores it, over the faster link
     luc.sh("h1", "luc backup create lost; luc rm lost --yes; luc trash purge --yes")
     return data
 
