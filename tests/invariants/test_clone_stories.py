@@ -17,7 +17,7 @@ def test_a_clone_in_a_pool(storage_history, story):
     [
         (Merge._next_pair, "self._layers.is_shared(pair[0])", "False"),
         (Merge._free_hidden, "self._layers.is_shared(layer)", "False"),
-        (Merge._merge_sealed, "() if is_shared else step", "step"),
+        (Merge._merge_sealed, "if not is_shared:", "if True:"),
     ],
 )
 def test_a_write_to_a_shared_file_is_noticed(storage_history, fault):

@@ -41,7 +41,12 @@ class Refusal(Enum):
         r"nobody has the disk",
         r"is (stopped|suspended|paused|sleeping|ready|waiting \()",
     )
-    CAPACITY = ("No eligible host has the capacity.", r"no host (can|has room)", r"no node is left")
+    CAPACITY = (
+        "No eligible host has the capacity.",
+        r"no host (can|has room)",
+        r"no host of \w+ takes .* lacks (CPU|memory)",
+        r"no node is left",
+    )
     CHANGE = (
         "The setting cannot change in this way.",
         r"never shrink|only grow",
