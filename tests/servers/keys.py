@@ -91,7 +91,8 @@ def least_lease_s(guards: list[Path], over: Event) -> float:
 def unseen(servers: Servers, what: str) -> Iterator[None]:
     """No guest is frozen or restarted meanwhile."""
     began_s, boots, over = time.time(), servers.boots(), Event()
-    guards = [Path(f"/proc/{m.init}/cwd/run/luc/guard") for m in servers.machines.values() if m.init]
+    hosts = {*servers.where().values()}
+    guards = [Path(f"/proc/{servers.machines[it].init}/cwd/run/luc/guard") for it in hosts]
     with ThreadPoolExecutor(1) as thread:
         watched = thread.submit(least_lease_s, guards, over)
         try:
