@@ -69,7 +69,7 @@ class Recovery:
             self._commit(vm, fence)
             return ()
         # The record stays: by it a repeated request finds the host.
-        base, stale = None, False
+        base, is_salvaging = None, False
         try:
             with self._reading(records[0]) as replica:
                 base = self._fence_image(vm, fence)
@@ -78,13 +78,14 @@ class Recovery:
                     base = self._fall_back(base, rescue, fence)
                 elif stale:
                     replica.probe(Probe(fence, base, salvage=True))  # the old host could publish till now
+                is_salvaging = stale
                 replica.promote(Promotion(fence, Label(vm, vm), base, salvage=stale))
         except Refused as error:
             # After a refusal, the VM starts from the store, and the replica is dropped with its seals.
             is_transient = isinstance(error.__cause__, StoreAway | Unheard | OSError)
             if rescue or (behind and is_transient) or (base and _fallback_note(base, fence)):
                 raise Unreachable(error.message) from error
-            if stale:
+            if is_salvaging:
                 raise OperationFailed(error.message) from error
             raise
         return (records[0].node, note) if (note := _fallback_note(base, fence)) else (records[0].node,)
