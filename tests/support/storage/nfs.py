@@ -204,7 +204,7 @@ def run(share: str, *command: str) -> bool:
     server = _CEPH if share == "cephfs" else _NFS
     if server == _CEPH and not CEPH_TOOLS.exists():
         unpack_tools(CEPH_TOOLS, CEPH_PACKAGES)
-    libraries = (TOOLS / "lib", TOOLS / "usr/lib", CEPH_TOOLS / "usr/lib")
+    libraries = [tools / lib for tools in (TOOLS, CEPH_TOOLS) for lib in ("lib", "usr/lib")]
     variables = {
         "SHARES": share,
         "CEPH": str(CEPH_TOOLS),
