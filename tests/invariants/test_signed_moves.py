@@ -74,6 +74,7 @@ def test_the_standby_copy_follows_and_swaps_sites_with_its_ve():
                 copies = [(it.site, bool(it.copied_s)) for it in await PROTECTED.values(history.agent(site))]
                 assert copies == ([(holder, True)] if site == target else [])
             assert sum(not it.void for it in await CHECKPOINTS.values(history.agent(target))) == 1
+        assert not [it for it in history.agent("paris").warnings if "could not start" in it]
 
     play(story, 'durability = "every 5 min to paris"')
 

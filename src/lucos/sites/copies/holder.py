@@ -24,6 +24,7 @@ from lucos.control.table import OwnerAccess
 from lucos.environments.backups.contents import IMAGE, as_new, needed_images
 from lucos.environments.backups.restore import CheckNewVe
 from lucos.environments.own_rules import own_rules
+from lucos.environments.records.spans import SPANS
 from lucos.environments.records.standbys import STANDBYS, Arrived, Standby, pack_ve
 from lucos.environments.records.ves import VES
 from lucos.environments.validation import checked_ve
@@ -67,6 +68,8 @@ async def hold_standby(context: Context, request: requests.HoldStandby) -> None:
     await hold(agent, new)
     if request.site:
         await _report_claims(context, new, old)
+    if (span := await SPANS.get(agent, name)) and site in span.members:
+        return  # the VE runs here until its migration to that site ends
     try:
         await managed(context, partial(CheckNewVe, ve=new.ve), {name})
     except LucError as error:
