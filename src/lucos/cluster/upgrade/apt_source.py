@@ -159,7 +159,5 @@ def _complaints(done: ProgramResult) -> str:
 
 def _check(done: ProgramResult, action: str) -> None:
     if done.returncode:
-        hint = (
-            f"fix that and repeat the command, or name a package file, such as the last download in {CACHE}"
-        )
+        hint = f"fix that and repeat the command, or name a package file; {CACHE} keeps a finished download"
         raise OperationFailed(f"apt cannot {action}: {_complaints(done)}", hint=hint)
