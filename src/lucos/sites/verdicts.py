@@ -117,7 +117,7 @@ class Verdicts(Controller):
 
     def __init__(self, agent: AgentComponents) -> None:
         super().__init__()
-        self._agent, self._cache = agent, CopyCache(agent)
+        self._agent, self._cache = agent, agent.services[CopyCache]
         self._stops: dict[str, asyncio.Task[None]] = {}  # by peer
         self._forgotten: set[str] = set()
         self._noted_s: dict[tuple[str, bool], float] = {}

@@ -96,7 +96,7 @@ class Alerter(Controller):
         self._failing: dict[str, str] = {}
         self._deliveries: dict[str, asyncio.Task[None]] = {}  # by receiver
         self._reading: asyncio.Task[None] | None = None
-        self._settings = CopyCache(agent)
+        self._settings = agent.services[CopyCache]
         self._faults = OwnFaults()
         self._stale = True
         self._watching = self._sends = False
