@@ -205,6 +205,7 @@ def recover_registry(config: Path, confirm: Callable[[], None], *, witness_retir
     """Make this host the registry's only voter. `confirm` is called before any change, and may raise."""
     from lucos.agent.tables import TABLES
     from lucos.cluster import etcd
+    from lucos.cluster.etcd.recovery import check_recovery
     from lucos.cluster.join import systemd
     from lucos.cluster.join.host_detection import check_root
     from lucos.control.config import load_config
@@ -215,6 +216,8 @@ def recover_registry(config: Path, confirm: Callable[[], None], *, witness_retir
     settings = load_config(config)
     if (splitting := Participant(SplitServices(settings, TABLES))).held:
         splitting.switch.check_recovery()
+    else:
+        check_recovery(settings, witness_retired=witness_retired)
     confirm()
     managed = systemd.systemd_runs()
     if managed:

@@ -10,8 +10,11 @@ from msgspec.structs import replace
 
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster
+from lucos.agent import admin
 from lucos.cluster import etcd, pki
 from lucos.cluster.etcd.member import client_url, revoke, tls
+from lucos.cluster.etcd.recovery import check_recovery
+from lucos.cluster.join import host_detection, systemd
 from lucos.cluster.renewal import renewer
 from lucos.cluster.renewal.exchange import Exchange
 from lucos.cluster.renewal.key_files import KeyFiles
@@ -154,5 +157,26 @@ def test_recovery_needs_a_retired_witness_and_an_old_quorum_yields_when_it_meets
         copies = [etcd.member.replaced_file(host.config) for host in (h2, w)]
         assert any(b"ve/later" in copy.read_bytes() for copy in copies if copy.exists())
         assert await h2.get("ve/web") == b"1"
+
+    tell(tmp_path, story)
+
+
+def test_a_refused_recovery_leaves_the_agent_running(tmp_path, monkeypatch):
+    async def refused(host, why):
+        with monkeypatch.context() as patch, pytest.raises(Refused, match=why):
+            await recover(patch, host)
+
+    async def recover(patch, host):
+        patch.setattr(host_detection, "check_root", lambda _: None)
+        patch.setattr("lucos.control.config.load_config", lambda config: config)
+        patch.setattr(systemd, "stop_agent", lambda: pytest.fail("the agent was stopped"))
+        await asyncio.to_thread(admin.recover_registry, host.config, lambda: pytest.fail("it went on"))
+
+    async def story(h1, h2, w, _):
+        await refused(w, "is a witness")
+        await h2.cut_power()
+        await w.cut_power()
+        await refused(h1, "may still run")
+        await asyncio.to_thread(check_recovery, h1.config, witness_retired=True)
 
     tell(tmp_path, story)

@@ -30,6 +30,14 @@ ANSWER_TIMEOUT_S = 30.0
 SAVED = "registry.saved"
 
 
+def check_recovery(config: AgentConfig, *, witness_retired: bool = False) -> None:
+    """Raise the refusals of `recover` while the agent still runs."""
+    if not (Path(config.agent.state_dir) / SAVED).exists():
+        _check(config)
+        with suppress(OperationFailed):  # `recover` waits for a slow member, and checks again
+            _check_witness(config, _copy(config, patient=False), witness_retired)
+
+
 def recover(config: AgentConfig, *, witness_retired: bool = False) -> None:
     """Start a new registry from this host's copy of the records. Other hosts join it automatically.
 
@@ -95,13 +103,14 @@ def _check_witness(config: AgentConfig, records: dict[str, bytes], retired: bool
             )
 
 
-def _copy(config: AgentConfig) -> dict[str, bytes]:
+def _copy(config: AgentConfig, *, patient: bool = True) -> dict[str, bytes]:
     """Read the records from the local member, which needs no quorum."""
     member.service(config).start()
     own = member.client_url(config.agent.listen)
     cluster = EtcdCluster([own], member.tls(config))
+    attempts = Attempts(0.1, ANSWER_TIMEOUT_S if patient else 0.0)
     with suppress(EtcdFailed):
-        return retry(lambda: cluster.copy(own, RECORD), EtcdFailed, Attempts(0.1, ANSWER_TIMEOUT_S))
+        return retry(lambda: cluster.copy(own, RECORD), EtcdFailed, attempts)
     # A member that starts without a quorum applies its log to its file, but never answers.
     try:
         records = read_database(member.database(config), RECORD)
