@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 import lucos
+from lucos.actors.ports import VmSample
 from lucos.agent import api_server
 from lucos.agent.catalog import TABLE
 from lucos.api import Client, requests
@@ -19,6 +20,7 @@ from lucos.cluster.upgrade import maintenance
 from lucos.common.errors import LucError, Refused
 from lucos.control.maintenance import LOCK, leading
 from lucos.lab.processes import PATIENCE_S, wait_until
+from lucos.model import Adopted, VmSpec, VmState
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.machines.device_cluster import device_cluster
 from support.simulated_agent import SimulatedAgent
@@ -156,3 +158,23 @@ def test_an_upgrade_keeps_reboots_out_while_its_own_agent_is_upgraded(cluster, m
 
 def open_as_released(line):
     return open_envelope(line.replace(b'"epoch"', b'"unknown_to_0_4_0"'))
+
+
+def test_an_adopted_vm_needs_downtime_before_anything_changes(cluster):
+    spec = VmSpec("db", "", "", 1, 64, adopted=Adopted("db", "its disk is there"))
+    cluster.agent.luc.fleet.occupy("h1", VmSample(spec, VmState.RUNNING))
+    cluster.agent.pass_time(2.0)
+    cluster.call(requests.Adopt("db"))
+    for options in ({"dry_run": True}, {"restart_vms": True}, {}):
+        with pytest.raises(Refused, match="was adopted") as refusal:
+            cluster.call(requests.RestartHost("h1", **options))
+        assert "--downtime" in refusal.value.hint
+    assert cluster.rebooted == cluster.drained() == []
+    cluster.call(requests.RestartHost("h2", dry_run=True))
+    cluster.call(requests.RestartHost("h1", downtime=True))
+    assert cluster.rebooted == ["h1"]
+
+
+def test_a_dry_run_is_not_listed_as_a_reboot(cluster):
+    cluster.call(requests.RestartHost("h1", dry_run=True))
+    assert [row.subject for row in cluster.call(requests.Operations())] == ["h1 (dry run)"]

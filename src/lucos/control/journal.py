@@ -187,7 +187,8 @@ class Journal:
         """
         self._make_space()
         name = _digest(caller, key)[:12] if key else secrets.token_hex(6)
-        row = OperationRow(name, request.op, request.subject[:200], caller, self._agent.node, time.time())
+        subject = request.subject[:200] + (" (dry run)" if getattr(request, "dry_run", False) else "")
+        row = OperationRow(name, request.op, subject, caller, self._agent.node, time.time())
         row = row if owner in ("", caller) else replace(row, owner=owner)
         digest = _digest(request.op, request.args) if key else ""
         run = Run(row, digest, Cancellation(interruptible))

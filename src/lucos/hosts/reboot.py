@@ -59,6 +59,16 @@ def check_reboot(request: requests.RestartHost, hosts: Sequence[HostRelease]) ->
         )
 
 
+async def _check_no_adopted(context: Context, node: str) -> None:
+    snapshot = (await survey_of(context.agent)).snapshots.get(node)
+    for vm in (instance.spec for instance in (snapshot.instances if snapshot else ())):
+        if vm.adopted and vm.adopted.stays:
+            raise Refused(
+                f"{node} cannot reboot without downtime: {vm.id} was adopted, and cannot migrate",
+                hint=f"luc host reboot {node} --downtime accepts that {vm.id} is down until {node} is back",
+            )
+
+
 async def _ask(context: Context, request: requests.Request[T]) -> T:
     result: T = await TABLE[type(request)].handler(
         dataclasses.replace(context, cancellation=Cancellation()), request
@@ -115,6 +125,8 @@ async def drain_and_reboot(context: Context, request: requests.RestartHost) -> s
     await check_awake(agent, node)
     asleep = await sleeping_hosts(agent)
     check_reboot(request, [it for it in await _ask(context, requests.Releases()) if it.node not in asleep])
+    if not request.downtime:
+        await _check_no_adopted(context, node)
     if not (request.downtime or request.restart_vms):
         check_no_devices(await _ask(context, requests.Ps()), {node})
     if request.dry_run:
