@@ -157,7 +157,7 @@ class Reconciler(Actor):
             case DomainChanged(vm=vm, change="crashed" | "stopped", detail=detail, spec=spec) if spec:
                 if spec.leased:
                     perform(self._tell(ve_of(vm), VmEnded()))
-                elif detail == SWITCHED_OFF and not (spec.fresh or spec.adopted):
+                elif detail == SWITCHED_OFF and not spec.fresh:
                     off = partial(ManageVms, verb="note-off", target=vm)
                     self._calls.ask(ENVIRONMENTS, off, ACTION_TIMEOUT_S, lambda _answer: None)
             case DomainChanged(change="started" | "resumed" | "arrived", spec=spec) if spec:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import msgspec
 import pytest
 from ve_stories import Story, environment
 
 from lucos.actors import address
-from lucos.actors.ports import VmSample
+from lucos.actors.ports import SWITCHED_OFF, VmSample
 from lucos.common.errors import InputError
-from lucos.environments.messages import AdoptVm, CheckpointVe, Managed, ReleaseVm
+from lucos.control.queries.listings import vm_rows
+from lucos.environments.messages import AdoptVm, CheckpointVe, Managed, ReleaseVm, SwitchVe
 from lucos.environments.workflows.adopt import ve_name
 from lucos.model import Adopted, VeState, VmSpec, VmState
 from lucos.resources.messages import HOST, SetDraining
@@ -139,3 +142,36 @@ def test_a_ve_file_takes_over_nothing(busy: Story) -> None:
     claimed = msgspec.structs.replace(ve, vms=(msgspec.structs.replace(ve.vms[0], adopted=Adopted(NAME)),))
     assert busy.run(claimed).kind == "InputError"
     assert len(busy.luc.fleet.host("h2").others) == 1
+
+
+def power_off(story: Story) -> None:
+    assert adopt(story, ve="db").outcomes[0].ok
+    (domain,) = story.luc.fleet._guests.lives("db.vm")
+    story.luc.fleet._guests.remove(domain, "stopped", SWITCHED_OFF)
+    story.luc.fleet.occupy("h2", stranger(state=VmState.READY))
+    story.pass_time(30.0)
+    assert (story.records["ve/db"].state, story.records["ve/db"].off) == (VeState.STOPPED, ("db.vm",))
+    assert vm_rows(story.survey()) == []
+
+
+@pytest.mark.parametrize("command", ["start", "adopt"])
+def test_a_guest_that_powers_off_is_stopped_and_starts_again(busy: Story, command: str) -> None:
+    power_off(busy)
+    start = partial(SwitchVe, ve="db", event="start", restart=("db.vm",))
+    answer = adopt(busy) if command == "adopt" else busy.wait(busy.client.tell("h1", "environments", start))
+    assert [outcome.ok for outcome in answer.outcomes] == [True], answer
+    busy.pass_time(30.0)
+    assert busy.where("db.vm") == "h2"
+    assert (busy.records["ve/db"].state, busy.records["ve/db"].off) == (VeState.RUNNING, ())
+
+
+@pytest.mark.parametrize("off", [False, True])
+def test_a_stop_says_that_it_removes_the_ve(busy: Story, off: bool) -> None:
+    if off:
+        power_off(busy)
+    else:
+        adopt(busy, ve="db")
+    (outcome,) = busy.manage("shutdown", "db").outcomes
+    assert outcome.ok
+    assert "the VE db is removed" in outcome.note
+    assert "ve/db" not in busy.records

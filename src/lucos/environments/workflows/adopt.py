@@ -35,6 +35,7 @@ from lucos.model import (
     Boot,
     Constraint,
     Outcome,
+    VeState,
     VirtualEnvironment,
     VmSpec,
     VmState,
@@ -90,9 +91,14 @@ async def adopt(ctx: TrackerContext, request: AdoptVm) -> tuple[Outcome, ...]:
                     await amend(ctx.calls, name, lambda _: None)
             raise from_wire(answer.kind, answer.error)
         await amend(
-            ctx.calls, name, running, f"{spec.id} was taken over, but ", "luc adopt continues from here"
+            ctx.calls, name, _started, f"{spec.id} was taken over, but ", "luc adopt continues from here"
         )
     return (Outcome(spec.id, True, VmState.RUNNING, node),)
+
+
+def _started(ve: VirtualEnvironment) -> VirtualEnvironment:
+    """The record once the VM runs, also if its guest had powered off."""
+    return replace(ve, state=VeState.RUNNING, off=()) if ve.state is VeState.STOPPED else running(ve)
 
 
 async def release(ctx: TrackerContext, request: ReleaseVm) -> tuple[Outcome, ...]:

@@ -123,6 +123,8 @@ async def manage(ctx: TrackerContext, request: ManageVms) -> tuple[Outcome, ...]
         if verb in ("pause", "unpause"):
             return await _hold(ctx, survey, ve, vms, request)
         if ve and any(vm.adopted for vm in ve.vms):
+            if verb == "note-off":  # without a recorded goal, which would remove the VE after a crash
+                return await stop_vms(ctx, survey, ve, vms, None, f"asked to {verb}")
             return await _end_adopted(ctx, survey, ve, request)
         if verb == "remove":
             return await _remove(ctx, survey, name, vms, request)
@@ -268,11 +270,12 @@ async def _end_adopted(
     vms, cause = [vm.id for vm in ve.vms], f"asked to {request.verb}"
     await _record_goal(ctx, ve, vms, VeState.TERMINATED, "deleting")
     outcomes = await end_vms(ctx, survey, ve.name, vms, _VERBS[request.verb], cause, request.shutdown_s)
-    if all(map(has_ended, outcomes)):
-        await remove_from_record(ctx, ve, vms)
-    else:
+    if not all(map(has_ended, outcomes)):
         await _give_up_goal(ctx, ve, tuple(replace(outcome, state="") for outcome in outcomes))
-    return outcomes
+        return outcomes
+    await remove_from_record(ctx, ve, vms)
+    note = f"the VE {ve.name} is removed; libvirt keeps the VM, and luc adopt starts it again"
+    return tuple(replace(o, note="; ".join(filter(None, (o.note, note)))) for o in outcomes)
 
 
 async def _cut_power(ctx: TrackerContext, survey: Surveyed, vms: Collection[str]) -> tuple[Outcome, ...]:
