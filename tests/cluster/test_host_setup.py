@@ -215,3 +215,24 @@ def test_copies_of_another_authority_are_not_overwritten(tmp_path: Path, server:
     create_authority(tmp_path / "luc")
     with pytest.raises(Refused, match="the CA of another cluster"):
         setup.refuse_copies(tmp_path / "luc", Token(b"f" * 14, b"x" * 14))
+
+
+def test_the_hints_lead_a_removed_host_with_disks_to_the_role_of_witness(tmp_path, server, monkeypatch):
+    directory, state = tmp_path / "luc", tmp_path / "state"
+    init_and_join.begin(directory, options(tmp_path), print)
+    socket, file = str(tmp_path / "agent.sock"), directory / "agent.toml"
+    file.write_text(file.read_text().replace("[agent]\n", f'[agent]\nsocket = "{socket}"\n'))
+    (state / GUESTS / "disk").mkdir(parents=True)
+    (state / GUESTS / "disk" / MIRROR_STATE).touch()
+    write_ending(socket, Removed("h1 was removed from its cluster"))
+    witness = SetupOptions(state_dir=str(state), witness=True)
+    monkeypatch.setattr(init_and_join, "read_token", lambda _: None)
+    monkeypatch.setattr(leave, "_own_vms", lambda _: {})
+    with pytest.raises(Refused, match="was removed"):
+        init_and_join.join(directory, witness, "127.0.0.1", "", print)
+    leave.leave(directory, print, force=False, images=False)
+    with pytest.raises(Refused, match="has disks") as refusal:
+        setup.check_witness(directory, witness)
+    assert f"mv -T {state} {state}.old" in refusal.value.hint
+    assert (state.rename(f"{state}.old") / GUESTS / "disk" / MIRROR_STATE).exists()
+    setup.check_witness(directory, witness)

@@ -76,16 +76,16 @@ def join(directory: Path, options: SetupOptions, address: str, token: str, say: 
     """Join the cluster of the agent at `address`, and start this host's services."""
     place, read = read_place(address), read_token(token)
     host_detection.check_root("luc cluster join")
+    if config := setup.member_config(directory):
+        _refuse_removed(config)
     if options.witness:
         setup.check_witness(directory, options)
-    config = setup.member_config(directory)
     if config is None:
         host_detection.check_programs(options.hypervisor_settings)
         config = setup.enter(directory, options, place, read)
         role = "witness" if options.witness else "member"
         say(f"{config.agent.node} is a {role} now, at {config.agent.listen}")
     else:
-        _refuse_removed(config)
         setup.refuse_other(config, read)
         setup.refuse_other_options(config, options)
         say(f"this host is a member already: {config.agent.node} at {config.agent.listen}")

@@ -379,7 +379,8 @@ def check_witness(directory: Path, options: SetupOptions) -> None:
     if kept_disks(Path(options.state_dir)):
         raise Refused(
             f"{options.state_dir} has disks of VMs, which a witness cannot serve",
-            hint="join without --witness",
+            hint=f"mv -T {options.state_dir} {options.state_dir}.old keeps them with their images; then "
+            "repeat this command. Or join without --witness",
         )
 
 
