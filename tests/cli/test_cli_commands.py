@@ -76,11 +76,18 @@ def test_a_terminal_keeps_state_and_address_beside_a_long_name() -> None:
 def test_ps_shows_states_units_and_migrations(agent: FakeAgent, luc: Luc) -> None:
     assert luc("ps", "shop").out.splitlines() == [
         "VM         STATE            HOST  CPUS  CPU USED  WANTED   MEMORY  IMAGE  WORKLOAD",
+        "shop.db    paused           h2       2       0 %     0 %   96 MiB  mini",
         "shop.web1  running          h1       1      41 %    83 %   96 MiB  mini   cpu:80",
         "shop.web2  migrating to h3  h2       1       5 %     5 %  1.5 GiB  mini   tick+cpu:5",
-        "shop.db    paused           h2       2       0 %     0 %   96 MiB  mini",
     ]
     assert agent.asked(requests.Ps) == [requests.Ps("shop")]
+
+
+def test_ps_sorts_numbers_by_value_in_text_only(agent: FakeAgent, luc: Luc) -> None:
+    agent.answers["ps"] = [msgspec.structs.replace(WEB1, id=vm) for vm in ("shop.w10", "shop.w2")]
+    text, data = luc("ps").out, luc("ps", "-o", "json").out
+    assert text.index("w2") < text.index("w10")
+    assert data.index("w10") < data.index("w2")
 
 
 def test_ps_and_info_show_a_shutdown(agent: FakeAgent, luc: Luc) -> None:
@@ -119,7 +126,7 @@ def test_keepalives_are_not_printed(
 
 def test_ps_shows_the_addresses_that_vms_have(agent: FakeAgent, luc: Luc) -> None:
     agent.answers["ps"] = [msgspec.structs.replace(WEB1, address="10.1.0.2"), DB]
-    titles, web1, _ = luc("ps").out.splitlines()
+    titles, _, web1 = luc("ps").out.splitlines()
     assert web1[titles.index("ADDRESS") :].startswith("10.1.0.2 ")
 
 

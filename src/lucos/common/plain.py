@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from unicodedata import category
 
 # Unicode categories of control, format, unassigned and other non-printing characters.
 _NOT_SEEN = ("Cc", "Cf", "Cn", "Co", "Cs", "Zl", "Zp")
+_NUMBER = re.compile(r"[0-9]+")
 
 
 def plain(text: str) -> str:
@@ -47,3 +49,8 @@ def lasted(time_s: float) -> str:
         if time_s < below * unit_s:
             return f"{max(time_s, 0.0) / unit_s:.0f} {unit}"
     return f"{time_s / 86_400:.0f} days"
+
+
+def natural(name: str) -> str:
+    """A natural sort key: h2 comes before h10."""
+    return _NUMBER.sub(lambda number: number[0].zfill(8), name.lower())

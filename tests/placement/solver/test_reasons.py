@@ -112,3 +112,10 @@ def test_what_cannot_be_is_told(rules: tuple[Constraint, ...], why: str) -> None
 def test_without_a_rule_the_objective_is_the_reason_where_moves_can_better_it() -> None:
     (reason,) = told(objective=Objective.NODES_USED, a="n1", b="n2")
     assert reason == "for a lower nodes used"
+
+
+def test_the_ban_of_an_unfit_host_reads_as_a_sentence() -> None:
+    cluster = Cluster.of([Node(n, {"mem": 8}) for n in ("n1", "n2", "w")], [Vm("a", {"mem": 2}, "n1")])
+    rules = (discrete("offline", "", "n1"), discrete("ban", "a", "w", label="w is a witness"))
+    (reason,) = (step.reason for step in solve(Problem(cluster, rules)).plan.actions if step.action.vm)
+    assert reason.endswith("n2 is the only node allowed, as w is a witness")

@@ -19,13 +19,13 @@ from lucos.api.overview import Concern
 from lucos.api.rollouts import RolloutRow, RolloutState, SiteState
 from lucos.common.clock import now_s, unix_s
 from lucos.common.errors import LucError
-from lucos.common.plain import counted, lasted, listed
+from lucos.common.plain import counted, lasted, listed, natural
 from lucos.common.tasks import successes
 from lucos.control.components import AgentComponents
 from lucos.control.federation.summary import State, Summary, last_known
 from lucos.model.site_selector import SiteTags
 from lucos.monitoring.overview.census import UNREACHABLE, Owner
-from lucos.monitoring.overview.selection import host_trouble, natural, vm_risk, vm_trouble
+from lucos.monitoring.overview.selection import host_trouble, vm_risk, vm_trouble
 from lucos.sites.exchange import CALLS_MAX, FRESH_AGE_S, contact, query_of
 from lucos.sites.rollouts.status import known_rows
 from lucos.sites.shared.tags import site_tags

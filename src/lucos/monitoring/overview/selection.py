@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Container, Iterable
 from operator import attrgetter
 from typing import Any
 
 from lucos.api.answers import NodeRow, VmRow
 from lucos.api.requests import HostWindow, VmWindow
+from lucos.common.plain import natural
 from lucos.control.power_states import PowerState
 from lucos.monitoring.overview.census import LOST, SILENT, UNREACHABLE
 from lucos.overlay.members import Status
 
-_NUMBER = re.compile(r"[0-9]+")
 _DOWN = {
     SILENT: "does not answer",
     UNREACHABLE: "its site is unreachable",
@@ -21,11 +20,6 @@ _DOWN = {
     Status.LEFT: "its agent is stopped",
     PowerState.FAILED: "failed to wake",
 }
-
-
-def natural(name: str) -> str:
-    """A natural sort key: h2 comes before h10."""
-    return _NUMBER.sub(lambda number: number[0].zfill(8), name.lower())
 
 
 def vm_trouble(row: VmRow) -> str:

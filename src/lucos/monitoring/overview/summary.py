@@ -9,6 +9,7 @@ from itertools import chain, islice, zip_longest
 from lucos.api import overview
 from lucos.api.answers import NodeRow, VmRow
 from lucos.api.overview import Concern, SiteMark, Totals, VmMark
+from lucos.common.plain import natural
 from lucos.model.site_selector import SiteSelector
 from lucos.model.vm.redundancy import Degradation
 from lucos.monitoring.overview.census import UNREACHABLE, Census, Owner
@@ -18,7 +19,6 @@ from lucos.monitoring.overview.selection import (
     host_trouble,
     is_asleep,
     is_down,
-    natural,
     search_text,
     site_of,
     vm_risk,

@@ -49,7 +49,7 @@ class Removals:
     def answers(self, node: str) -> None:
         """Refuse the pending removal of `node`, which has answered."""
         call_id, sender = self.pending.pop(node)
-        error = f"{node} answers: stop its agent first (systemctl stop luc-agent), then remove it"
+        error = f"{node} answers, and only a host that is down can be removed"
         self._world.send(sender, Removed(call_id, False, error))
 
     def go_on(self, message: SwimRemovalEnds) -> None:

@@ -19,6 +19,14 @@ from lucos.placement.solver.satisfaction import holds, total_on
 NAMED_MAX = 2
 
 
+def _allowed_by(rules: list[Constraint]) -> str:
+    """The ban of an unfit host has no name: its label is a sentence about that host."""
+    facts = [it.label for it in rules if it.kind == "ban" and (it.label.partition(" ")[0],) == it.nodes]
+    if named := [name_of(rule) for rule in rules if rule.label not in facts]:
+        return f" allowed by {', '.join([*dict.fromkeys(named)][:NAMED_MAX])}"
+    return f" allowed, as {' and '.join([*dict.fromkeys(facts)][:NAMED_MAX])}" if facts else ""
+
+
 def add_reasons(start: Assignment, target: Target) -> None:
     """Fill `target.why` for every VM whose place or state changes."""
     arrays = start.arrays
@@ -182,8 +190,7 @@ class _Reasons:
         asked = [self.rules[rule.rule] for rule in rules if rule.rule >= 0]
         if any(rule.label == UNNAMED for rule in asked):
             return ""  # the host was asked for, too
-        named = list(dict.fromkeys(map(name_of, asked)))
-        allowed = f" allowed by {', '.join(named[:NAMED_MAX])}" if named else ""
+        allowed = _allowed_by(asked)
         name, count = arrays.nodes[node], int(mask.sum())
         if count <= 1:
             return f"{name} is the only node{allowed}"

@@ -23,7 +23,7 @@ from lucos.cli.output.render import event_line, fact_lines, rows_for_people, war
 from lucos.cli.signatures import command
 from lucos.cli.site_choice import with_site
 from lucos.common.errors import InputError, UnknownObject
-from lucos.common.plain import listed, one_line, plain
+from lucos.common.plain import listed, natural, one_line, plain
 from lucos.model import Event, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.vm.counted import devices_text
@@ -62,6 +62,11 @@ def _no_vm(ve: str, tags: tuple[str, ...], *, everything: bool) -> str:
     return text if which else f"{text}; luc run FILE starts a virtual environment"
 
 
+def _in_natural_order(rows: list[VmRow]) -> list[VmRow]:
+    """This site's VMs come first."""
+    return sorted(rows, key=lambda row: ("/" in row.id, natural(row.id)))
+
+
 @command(app, "luc ps", "luc ps shop --format json", "luc ps -a --tag prod")
 def ps(
     cli: Cli,
@@ -83,7 +88,9 @@ def ps(
             return ask(client, False)
         from lucos.cli.output import live_view
 
-        return live_view.with_preview(partial(ask, client), partial(rows_for_people, columns=VM_COLUMNS))
+        return live_view.with_preview(
+            partial(ask, client), lambda rows: rows_for_people(_in_natural_order(rows), VM_COLUMNS)
+        )
 
     try:
         others = requests.SiteVms(everything, tags, ve or "")
@@ -94,6 +101,7 @@ def ps(
     empty = _no_vm(ve, tags, everything=everything)
     if any(warning.subject in ("hosts", "registry", "sites") for warning in warnings):
         empty = "no VM found on the hosts that answer"
+    rows = _in_natural_order(rows) if cli.for_people else rows
     cli.show_rows(rows, site_columns(VM_COLUMNS), empty=empty)
     rows = [_with_site_in_notes(row) for row in rows]
     if cli.for_people and (troubled := [row for row in rows if row.trouble]):
