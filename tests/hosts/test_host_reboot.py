@@ -177,4 +177,5 @@ def test_an_adopted_vm_needs_downtime_before_anything_changes(cluster):
 
 def test_a_dry_run_is_not_listed_as_a_reboot(cluster):
     cluster.call(requests.RestartHost("h1", dry_run=True))
+    wait_until(lambda: cluster.call(requests.Operations()), PATIENCE_S, "the record")
     assert [row.subject for row in cluster.call(requests.Operations())] == ["h1 (dry run)"]
