@@ -12,6 +12,7 @@ from lucos.api import requests
 from lucos.api.answers import ImageVersion
 from lucos.control.calls import call
 from lucos.environments.messages import ENVIRONMENTS, CheckpointVe
+from lucos.model.events import EventKind
 from lucos.model.vm.volume import sealed
 from support.history.draws import KINDS
 from support.storage.volume_story import VM, Story
@@ -99,7 +100,15 @@ def test_a_disk_in_the_trash_becomes_a_data_disk_in_its_pool(restored: bool) -> 
         story.write()
     written = writes(story, VM)
     story.do(requests.Restore("a") if restored else requests.Delete(VM), VM, "a.y")
-    story.do(requests.Recover(dict(story.trash())[VM].id, "old"))
+    request, events = requests.Recover(dict(story.trash())[VM].id, "old"), []
+
+    def recover(agent):
+        story.simulation.listeners.append(agent.events.record)
+        return agent.call(request, events.append)
+
+    assert story.type("recover", recover).ok
+    story.simulation.listeners.pop()
+    assert (EventKind.VM_PROGRESS, "old+disk") in {(it.kind, it.subject) for it in events}
     story.do(requests.AttachDisk("old", "a.y"))
     assert written <= writes(story, "old+disk")
     assert not uploaded(story)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import re
 from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 from lucos.actors.disks import BEHIND, ImageTask, Verb
 from lucos.common.errors import Refused
 from lucos.disks.guest import seals as guest_seals
+from lucos.disks.guest.inventory import Inventory
 from lucos.disks.mirrors.local import activity_log
 from lucos.disks.mirrors.seals import Seals
 from lucos.disks.replicas import secondaries
@@ -166,6 +168,19 @@ def test_a_new_replica_gets_the_most_checkpoints_that_a_disk_keeps(vm: Vm) -> No
     vm.burn(vm.host)
     assert vm.promoted("") == seals[min(seals)]
     assert vm.promoted_seals() == seals
+
+
+def test_an_update_shows_its_progress_until_it_ends(vm: Vm) -> None:
+    inventory = Inventory(vm.host.disks_dir, vm.host.disks, vm.host.blobs)
+    vm.seal("one")
+    vm.update()
+    (disk,) = inventory.list()[0]
+    assert not disk.progress
+    vm.work()
+    vm.begin_update()
+    (disk,) = inventory.list()[0]
+    assert re.fullmatch(rf"copying it to {vm.second.name}: .* left", disk.progress)
+    assert (disk.resyncing, disk.at_risk) == (True, "")
 
 
 def test_a_newer_version_in_the_store_wins(vm: Vm) -> None:

@@ -195,6 +195,8 @@ async def _trash_rows(context: Context) -> list[DiskRow]:
 )
 async def recover(context: Context, request: requests.Recover) -> Outcome:
     names = {name for name, it in (await lineages_of(context.agent)).items() if it.find(request.id.lower())}
+    if request.disk:
+        names.add(request.disk + OF_DISK)
     question = partial(
         ManageAside,
         verb="recover",

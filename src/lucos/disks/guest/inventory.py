@@ -240,7 +240,7 @@ class Inventory:
         replica, at_risk, replica_leaves, progress = "", "", False, _progress(uploading, mirror)
         if not left and (primary := self._disks.replication.primaries.get(name)):
             replica, at_risk, replica_leaves = primary.replica, primary.risk, primary.replica_leaves
-            progress = progress or (primary.progress if replica else "")
+            progress = progress or (primary.progress if replica or primary.is_asynchronous else "")
             if unavailable:  # no resync can read the disk
                 replica = replica or primary.recorded_replica
         elif (
