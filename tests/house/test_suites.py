@@ -91,6 +91,13 @@ def test_every_test_file_belongs_to_a_suite():
     assert not left_out, "add them to tests/suites.toml"
 
 
+def test_every_wave_of_long_operations_belongs_to_one_suite():
+    source = "".join(it.read_text() for it in TESTS.glob("servers/transfers/*.py"))
+    waves = re.findall(r"^@wave\(.*?^def (\w+)", source, re.MULTILINE | re.DOTALL)
+    named = re.findall(r'--waves "(.*?)"', "\n".join(suite["run"] for suite in SUITES.values()))
+    assert sorted(waves) == sorted(" ".join(named).split())
+
+
 def test_make_has_an_alias_for_each_suite_with_the_targets_of_the_table():
     aliases = {it: it for it in ("campaign", "campaign-servers", "explore", "fuzz", "histories-servers")}
     for target, name in (aliases | {f"test-{it}": it for it in SUITES}).items():

@@ -20,6 +20,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--sites", default="3,3,1", help="the number of hosts of each site in sites.py")
     parser.addoption("--source", type=Path, help="a checkout whose code runs instead of the package's")
     parser.addoption("--lasts", type=float, default=610.0, help="seconds for each of long_operations.py")
+    parser.addoption("--waves", default="", help="the waves of long_operations.py, separated by spaces")
 
 
 @pytest.fixture(scope="session")

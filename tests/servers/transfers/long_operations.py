@@ -1,6 +1,6 @@
 """Every long operation lasts over ten minutes on stock servers, rides out an outage of 30 s, and succeeds.
 
-`waves.py` explains the steps. `-k` selects waves or cases, `--lasts 90` rehearses, and `-s` shows progress.
+`waves.py` explains the steps. `--waves` and `-k` select, `--lasts 90` rehearses, and `-s` shows progress.
 A wave needs two idle cores, and two waves need `minio` and `mc`. `-n 2 --dist loadgroup` runs two at once.
 """
 
@@ -31,11 +31,6 @@ WAVES = (
     upgrade,
     far_upgrade,
 )
-CASES = [
-    pytest.param(wave, name, id=f"{wave.name}-{name}", marks=pytest.mark.xdist_group(wave.name))
-    for wave in WAVES
-    for name in wave.cases
-]
 DATA_MIB_PER_S = 0.2
 """More than a link of 1.5 Mbit/s carries. Faster links have several cases, or larger ones."""
 BY_PACKS = {"backup_create", "backup_verify", "backup_export"}
@@ -93,7 +88,17 @@ def results_of(bed, lasts_s, request):
     return run
 
 
-@pytest.mark.parametrize(("wave", "name"), CASES)
+def pytest_generate_tests(metafunc):
+    if "wave" in metafunc.fixturenames:
+        waves = {wave.name: wave for wave in WAVES}
+        cases = [
+            pytest.param(waves[wave], name, id=f"{wave}-{name}", marks=pytest.mark.xdist_group(wave))
+            for wave in metafunc.config.getoption("waves").split() or waves
+            for name in waves[wave].cases
+        ]
+        metafunc.parametrize(("wave", "name"), cases)
+
+
 def test_it_outlasts_an_outage_and_shows_progress(wave, name, results_of, lasts_s, record_property):
     result = results_of(wave)[name]
     record_property("figure", f"{name}: {result.lasted_s:.0f} s; {''.join(result.progress[-1:])}")
