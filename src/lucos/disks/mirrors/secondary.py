@@ -40,6 +40,10 @@ class Secondary(Mirror):
         with suppress(OSError):  # the file then merely overstates the dirty chunks
             self._masks.save_states()
 
+    def check_space(self, size_bytes: int) -> None:
+        if measure_drive(self._local.folder).available_bytes < size_bytes:
+            raise OSError(errno.ENOSPC, "the rest of its space is reserved for guests")
+
     def seal_locally(self, seal: str) -> None:
         """Add a temporary seal that the primary does not have."""
         base = self.base
@@ -135,8 +139,7 @@ class Secondary(Mirror):
             if compare:
                 self.read_into(memoryview(present), start + begin)
             if not compare or present != data[begin:end]:
-                if measure_drive(local.folder).available_bytes < end - begin:
-                    raise OSError(errno.ENOSPC, "the rest of its space is reserved for guests")
+                self.check_space(end - begin)
                 self.write(start + begin, data[begin:end])
 
     def promote(

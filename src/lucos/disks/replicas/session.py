@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import errno
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -28,7 +27,6 @@ from lucos.disks.replicas.protocol import (
     Sealing,
 )
 from lucos.disks.replicas.writeback import LONG_BYTES, WriteBack
-from lucos.images.drive import measure_drive
 from lucos.images.stores.base import StoreFailed
 from lucos.images.stores.wire import Answer, Connection, Frame
 
@@ -72,10 +70,8 @@ class Session:
             self._check()
             try:
                 # Other copies may have taken the space that was free when this one began.
-                if self._first_copy and measure_drive(self.mirror.local.folder).available_bytes < len(
-                    changes
-                ):
-                    raise OSError(errno.ENOSPC, "the rest is reserved for guests")
+                if self._first_copy:
+                    self.mirror.check_space(len(changes))
                 self._apply(changes)
             except (OSError, LucError, ValueError, msgspec.MsgspecError) as error:
                 self.fail(refusal_of(error))
