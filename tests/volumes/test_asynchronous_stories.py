@@ -128,7 +128,9 @@ def test_a_start_gives_up_a_failing_replica_only_without_checkpoints(monkeypatch
     story.do(requests.Checkpoint("a"))
     story.remove(story.home)
     monkeypatch.setattr(story.store, "_promote", Mock(side_effect=OperationFailed("its drive is full")))
-    assert "its drive is full" in story.type("start", requests.Start(VM, from_store=True), (VM,)).error
+    error = story.type("start", requests.Start(VM, from_store=True), (VM,)).error
+    assert "its drive is full" in error
+    assert "it may have checkpoints" in error
     assert story.store.replicas[VM].host.name == replica
     story.do(requests.Forget("a", 1))
     story.do(requests.Start(VM, from_store=True), VM)

@@ -295,7 +295,11 @@ async def refuse_open_promotion(calls: Calls, lineage: Lineage, error: LucError)
         raise Refused(why, hint="try again; if a host is off permanently: luc host rm HOST") from None
     kept = {it.id for it in lineage.seals.values() if not (it.head or it.abandoned)}
     if kept & await local_seals(calls, [lineage]):
-        hint = "it has the last copy of checkpoints: fix that, or delete them with luc checkpoint rm"
+        # A failing replica cannot prove that it lacks them.
+        hint = (
+            "it may have checkpoints that the image store lacks: "
+            "fix the failure, or delete them with luc checkpoint rm"
+        )
         raise Refused(why, hint=hint) from None
 
 
