@@ -5,6 +5,7 @@
 3. After ten minutes the sites rest, and their use of resources becomes the baseline.
 4. From then on, faults also kill processes, but only on two hosts. Any other restart fails the run.
 5. At the end the sites rest again. No resource of any host may be more than 10 % above the baseline.
+   `soak_usage` has the exceptions.
 
 The run continues after a failure. The folder `--report` gets every sample in full, and the hosts' journals.
 """
@@ -14,6 +15,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -21,6 +23,7 @@ import traceback
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from itertools import count
 from pathlib import Path
 
@@ -185,15 +188,31 @@ class Soak:
 
     def _rest(self) -> Sample:
         for _ in range(2):
-            for hosts in SITES.values():
-                with self._attempt(f"garbage collection on {hosts[0]}"):
-                    self._luc.luc(hosts[0], "image gc")
+            self._collect_garbage()
             time.sleep(REST_S / 2)
         samples = []
         for _ in range(SAMPLES):
             samples.append(self._sample())
             time.sleep(SAMPLE_GAP_S)
+        for _ in range(2):  # each standby copy of till leaves two versions as garbage, even in the pause
+            self._collect_garbage()
+            samples.append(self._sample())
         return lowest(samples)
+
+    def _collect_garbage(self) -> None:
+        for host, *_ in SITES.values():
+            with self._attempt(what := f"garbage collection on {host}"):
+                self._luc.wait(partial(self._has_collected, host), what, timeout_s=HANG_S)
+
+    def _has_collected(self, host: str) -> bool:
+        """False while the site's automatic collection runs."""
+        try:
+            self._luc.luc(host, "image gc")
+        except RuntimeError as error:
+            if re.search("is collecting|another collection began", str(error)):
+                return False
+            raise
+        return True
 
     def _invocations(self) -> dict[str, str]:
         spared = (it for it in self._luc.machines.values() if it.name not in CRASHING)

@@ -11,12 +11,17 @@ from contextlib import suppress
 from pathlib import Path
 
 from machines import Machine
+from soak_sites import SITES
 
 from lucos.actors.real.etcd.registry import RECEIPT, RECORD
 from lucos.cluster.etcd.defragmentation import SPARE_BYTES_MAX
 from lucos.control import event_log, journal
+from lucos.disks.store.background_fetch import GARBAGE_BYTES
 from lucos.environments.backups.former_names import FORMER_NAMES, FORMER_NAMES_MAX
 from lucos.environments.backups.inheritance import HERITAGES, HERITAGES_MAX
+from lucos.images.blobs.tree import LEAF_BYTES
+from lucos.images.blobs.versions import NODES_CACHED
+from lucos.images.stores import packindex
 from lucos.volumes.records import VOLUMES
 from support.history.server_records import read_etcd
 from support.history.stock_servers import VMS
@@ -24,6 +29,8 @@ from support.history.stock_servers import VMS
 GROWTH_MAX = 0.10
 SERVICES = ("luc-agent", "luc-disks", "luc-registry", "libvirtd")
 FOLDERS = ("var/lib/luc", "var/lib/libvirt", "etc/luc", "etc/libvirt", "run/luc", "tmp", "var/tmp")
+LIBVIRTD_THREADS = 18 + 20  # its other threads with one VM, and max_workers
+LIBVIRTD_ARENAS = min(8 * (os.cpu_count() or 1), LIBVIRTD_THREADS)  # glibc's limit
 LOGS = {
     "operation records": RECORD + journal.OPERATION_RECORDS.prefix,
     "rename records": RECORD + FORMER_NAMES.prefix,
@@ -32,6 +39,8 @@ LOGS = {
     "etcd's database KiB": r"/etcd/.*/snap/",
     "event and audit logs KiB": r"/(events|audit)[^/]*$",
     "console logs KiB": r"/console/",
+    "chunk cache KiB": r"/luc/fetched/(chunks|packs)/",
+    "pack index's log KiB": r"/luc/images/packs/index\.db-wal$",
 }
 BOUNDS = {
     "operation records": journal.KEPT_MAX + 8 * journal.PRUNE_EVERY,
@@ -44,8 +53,12 @@ BOUNDS = {
     "luc-registry threads": 16 + 2 * (os.cpu_count() or 1),  # Go ends none
     "event and audit logs KiB": 2 * event_log.FILE_BYTES_MAX >> 10,
     "console logs KiB": 8 << 10,
+    "chunk cache KiB": GARBAGE_BYTES >> 10,
+    "pack index's log KiB": packindex.RESERVE_BYTES >> 10,  # its journal_size_limit
+    "libvirtd threads": LIBVIRTD_THREADS,
+    "libvirtd memory KiB": (20 + LIBVIRTD_ARENAS) << 10,  # each arena keeps 1 MiB free after a VM's start
 }
-"""Logs and etcd fill up by design, for longer than ten minutes. They are held to these limits instead."""
+"""Logs, caches and pools fill up by design, for longer than ten minutes. They have these limits instead."""
 
 Usage = defaultdict[str, Counter[str]]
 """By resource, the amounts of its parts."""
@@ -134,10 +147,25 @@ def lowest(samples: list[Sample]) -> Sample:
     return {key: min((it.get(key, Counter()) for it in samples), key=Counter.total) for key in samples[-1]}
 
 
+def _limit(baseline: Sample, host: str, resource: str) -> float:
+    limit = baseline.get((host, resource), Counter()).total() * (1 + GROWTH_MAX)
+    if resource == "luc-disks memory KiB":
+        limit += NODES_CACHED * LEAF_BYTES >> 10
+    elif resource == "disk KiB":  # a repair copies an absent host's chunks, and these copies stay
+        (site,) = (hosts for hosts in SITES.values() if host in hosts)
+        limit += max(_stored_kib(baseline, it) for it in site) - _stored_kib(baseline, host)
+    return BOUNDS.get(resource, limit)
+
+
+def _stored_kib(sample: Sample, host: str) -> int:
+    files = sample.get((host, "disk KiB"), Counter())
+    return sum(size for name, size in files.items() if re.search(r"/luc/images/packs/\w+\.pack$", name))
+
+
 def leaks(baseline: Sample, sample: Sample) -> Iterator[str]:
     for (host, resource), parts in sample.items():
         before = baseline.get((host, resource), Counter())
-        if parts.total() > BOUNDS.get(resource, before.total() * (1 + GROWTH_MAX)):
+        if parts.total() > _limit(baseline, host, resource):
             lines = [f"{host}: {resource} grew from {before.total()} to {parts.total()}"]
             for name, _ in (*(parts - before).most_common(30), *(before - parts).most_common(30)):
                 lines.append(f"{before[name]:9} ->{parts[name]:9}  {name}")
