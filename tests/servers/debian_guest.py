@@ -15,7 +15,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import pairwise
 
-import pytest
 from machines import NETWORK, run, wait_until
 
 from guests.debian_disk import bios_disk
@@ -123,9 +122,9 @@ def serve(servers: Servers, port: int, command: str) -> None:
     in_web(servers, f"until ss -ltn | grep -q :{port}; do sleep 0.2; done")
 
 
-def apply(servers: Servers, text: str) -> None:
+def apply(servers: Servers, text: str) -> str:
     (servers.machines["h1"].root / "root/site.luc").write_text(text)
-    servers.luc("h1", "apply site.luc --yes")
+    return servers.luc("h1", "apply site.luc --yes")
 
 
 def move(servers: Servers, vm: str) -> None:
@@ -169,7 +168,10 @@ def test_servers_offer_the_lan_by_which_they_talk(servers: Servers) -> None:
     assert STAYING in servers.luc("h1", "run site.luc")
     seconds_until_reached(servers, STAYING, ECHO)
     console = servers.machines[servers.where()["site.web"]].root / "var/lib/luc/console/site.web.log"
-    wait_until(lambda: bool(re.search(rb"Cloud-init .* finished", console.read_bytes())), 900.0, "cloud-init")
+    try:
+        wait_until(lambda: re.search(rb"Cloud-init .* finished", console.read_bytes()), 900.0, "cloud-init")
+    finally:
+        print(console.read_text(errors="replace")[-8000:])
     assert UUID in in_web(servers, "cat /sys/class/dmi/id/product_uuid")
     cards = in_web(servers, "ip -br link")
     assert re.search(r"eth0 +UP +00:50:56:aa:bb:01.*eth1 +UP +00:50:56:aa:bb:02.*DOWN +06:", cards, re.DOTALL)
@@ -235,8 +237,7 @@ def test_the_guest_grows_and_its_limits_move_with_it(servers: Servers) -> None:
 
     larger = VE.replace("cpu = 1", "cpu = 2").replace("512", "768")
     if "type='kvm'" not in host("virsh dumpxml site.web"):
-        with pytest.raises(RuntimeError, match="without KVM, a running VM gets no more CPUs"):
-            apply(servers, larger)
+        assert "without KVM, a running VM gets no more CPUs" in apply(servers, larger)
         larger = VE.replace("512", "768")
     apply(servers, larger.replace("disk_iops = 5000", "cpu_pct = 80, disk_mibps = 2, network_mbps = 8"))
     wait_until(grown, 90.0, "more CPUs and memory in the guest")
