@@ -34,7 +34,7 @@ from lucos.images.disk import Disk
 from lucos.images.peers import Peer, Peers
 from lucos.images.stores.chunk_server import ChunkServer, Handler, handler
 from lucos.images.stores.wire import Dialler, Op, Timeouts
-from lucos.lab.processes import wait_until
+from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.storage.backups.sealed_disks import seal_reader
 from support.images.medium import Medium
 from support.images.memory_store import MemoryStore
@@ -127,7 +127,7 @@ class Host:
             found.poll()
             return not found.risk
 
-        wait_until(is_safe, 30.0, f"a replica of {disk}")
+        wait_until(is_safe, PATIENCE_S, f"a replica of {disk}")
         return found.replica
 
 
