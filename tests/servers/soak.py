@@ -15,7 +15,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import re
 import subprocess
 import sys
 import time
@@ -23,7 +22,6 @@ import traceback
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
-from functools import partial
 from itertools import count
 from pathlib import Path
 
@@ -201,18 +199,8 @@ class Soak:
 
     def _collect_garbage(self) -> None:
         for host, *_ in SITES.values():
-            with self._attempt(what := f"garbage collection on {host}"):
-                self._luc.wait(partial(self._has_collected, host), what, timeout_s=HANG_S)
-
-    def _has_collected(self, host: str) -> bool:
-        """False while the site's automatic collection runs."""
-        try:
-            self._luc.luc(host, "image gc")
-        except RuntimeError as error:
-            if re.search("is collecting|another collection began", str(error)):
-                return False
-            raise
-        return True
+            with self._attempt(f"garbage collection on {host}"):
+                self._luc.luc(host, "image gc", timeout_s=HANG_S)
 
     def _invocations(self) -> dict[str, str]:
         spared = (it for it in self._luc.machines.values() if it.name not in CRASHING)

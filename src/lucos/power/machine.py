@@ -19,9 +19,9 @@ from lucos.control.backup_targets import targets
 from lucos.control.calls import call_each
 from lucos.control.components import AgentComponents
 from lucos.control.power_states import PowerState, power_records
+from lucos.control.queries.collections import recorded_collection
 from lucos.environments.publishing.floating_ips import ADDRESSES, PLACE_S
 from lucos.images.blobs.intents import Intent
-from lucos.images.blobs.maintenance.garbage_collection import collecting_host
 from lucos.images.stores.registry import IMAGE_RECORDS
 from lucos.networks.messages import PORTS
 from lucos.power.bmc.switches import arm_wake_on_lan
@@ -92,7 +92,6 @@ class LinuxMachine:
                 return f"holds the floating IP {ADDRESSES.name(record.key)}"
         if any(value_of(it, Intent).where == host for it in await IMAGE_RECORDS.records(agent, "intents/")):
             return "has an unfinished write to the image store"
-        collections = await IMAGE_RECORDS.records(agent, "collections/")
-        if collections and collecting_host(max(collections, key=lambda it: it.key).value) == host:
+        if (await recorded_collection(agent)).host == host:
             return "has an unfinished garbage collection"
         return ""

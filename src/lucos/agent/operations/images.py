@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -11,10 +12,11 @@ from lucos.access.owners import growth
 from lucos.access.owners.rules import readable_images, rule, unless_in_use
 from lucos.access.owners.scope import Scope
 from lucos.api import answers, requests
-from lucos.common.errors import Unreachable
+from lucos.common.errors import Refused, Unreachable
 from lucos.control.context import Context, Permission
 from lucos.control.image_worker import in_worker
 from lucos.control.outdated_hosts import hold_collections
+from lucos.control.queries.collections import recorded_collection
 from lucos.control.queries.trackers import documents_of, lineages_of
 from lucos.control.table import OwnerAccess, OwnerRule, operation
 from lucos.environments.durability import volumes_of
@@ -25,6 +27,8 @@ from lucos.model import DataDisk
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import may_be_volume
 from lucos.sites.copies.offers import check_not_granted
+
+COLLECTION_POLL_S = 1.0
 
 
 def _by_worker(
@@ -109,4 +113,23 @@ async def delete_image(context: Context, request: requests.DeleteImage) -> answe
 async def collect_images(context: Context, request: requests.CollectImages) -> answers.ImageCollection:
     with suppress(Unreachable):  # the last known state still applies
         await hold_collections(context.agent)
-    return await in_worker(context, request)
+    before = await _await_collection(context)
+    try:
+        return await in_worker(context, request)
+    except Refused:
+        if await _await_collection(context) == before:
+            raise
+    return await in_worker(context, request)  # another collection began while the worker started
+
+
+async def _await_collection(context: Context) -> str:
+    """Wait while a host that is up collects garbage. Returns the key of the last collection."""
+    agent, reported = context.agent, ""
+    with suppress(Unreachable):  # the worker reports that, if its store needs the registry
+        while (last := await recorded_collection(agent)).host in agent.present():
+            if last.key != reported:
+                await context.progress("images", f"waiting for the garbage collection on {last.host}")
+            reported = last.key
+            await asyncio.sleep(COLLECTION_POLL_S)
+        return last.key
+    return ""
