@@ -69,5 +69,6 @@ def pytest_collection_finish() -> None:
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
     """Name a failure at once, as a long suite prints its summary hours later."""
     if report.failed:
-        errors = [line for line in report.longreprtext.splitlines() if line.startswith(("E ", "> "))]
+        lines = report.longreprtext.splitlines()
+        errors = [line for line in lines if line.startswith(("E ", "> "))] or lines[-3:]
         print(f"\n{report.nodeid} failed:", *errors[:12], sep="\n", flush=True)
