@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import pytest
+from msgspec.structs import replace
 
 from lucos.api import requests
+from lucos.common.errors import OperationFailed
 from lucos.control.queries.data_at_risk import ClusterRedundancy
 from lucos.environments.workflows.disks.expiry import TEND_S
 from lucos.environments.workflows.disks.promotion import LOST_S
 from lucos.monitoring.doctor.checks.volumes import judge_volumes
+from lucos.simulator.agent import SimulatedAgent
+from lucos.volumes import moves
 from lucos.volumes.settings import QUIET_S
 from support.history.draws import KINDS, RESTART
 from support.history.scripted import described
@@ -73,6 +79,25 @@ def test_a_detach_reports_a_single_copy() -> None:
     assert not story.uploaded
     story.do(requests.SnapshotDisk("d", store=True))
     assert story.uploaded == {DISK}
+
+
+@pytest.mark.parametrize(("outage_s", "fails"), [(120.0, False), (300.0, True)])
+def test_a_detach_outlasts_an_outage_during_its_copy(outage_s, fails, monkeypatch) -> None:
+    story, local_disk, began_s = Pooled(), moves.local_disk, []
+
+    async def reported(*question):
+        disk, now_s = await local_disk(*question), story.luc.simulation.now_s
+        if began_s and now_s < began_s[0] + outage_s:
+            return replace(disk, replica="", resyncing=now_s < began_s[0] + 5.0, at_risk="its link is down")
+        if disk.resyncing:
+            began_s.append(now_s)
+        return disk
+
+    monkeypatch.setattr(moves, "local_disk", reported)
+    agent = SimulatedAgent(story.luc, story.home)
+    with pytest.raises(OperationFailed, match="its link is down") if fails else nullcontext():
+        assert agent.run(agent.call(requests.DetachDisk("d"))).ok
+    assert began_s
 
 
 def test_stopped_disks_survive_a_host_that_never_returns_from_its_reboot() -> None:

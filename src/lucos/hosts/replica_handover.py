@@ -26,13 +26,14 @@ from lucos.registry.releases import all_upgraded, count_hosts
 from lucos.resources.messages import HOST, VOLUME_MANAGER, TakeSnapshot
 from lucos.volumes.lineage import Lineage, display_name
 from lucos.volumes.messages import CheckVolumes
+from lucos.volumes.moves import INTERRUPTED_S
 from lucos.volumes.records import STORE_S
 from lucos.volumes.safety import store_hint
 from lucos.volumes.transfers import commit_order
 
 POLL_S = 5.0
 UNANSWERED_MAX = 6
-IDLE_ROUNDS_MAX = 12
+IDLE_ROUNDS_MAX = round(INTERRUPTED_S / POLL_S)
 """After so many rounds in which no host takes its replica, a disk keeps this host in the cluster."""
 FORCE = "luc cluster leave --force leaves anyway"
 

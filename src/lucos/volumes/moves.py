@@ -32,6 +32,8 @@ from lucos.volumes.transfers import OUTAGE_S, POLLS, OnProgress, local_disk, wai
 
 IDLE_S = 15.0
 """How long a seal waits while nothing copies it, beyond the wait for a silent replica."""
+INTERRUPTED_S = 240.0
+"""How long a disk's copy may stand still once it has begun, as an upload may."""
 
 
 class DiskChanged(Refused):
@@ -93,7 +95,7 @@ async def replicate(
         same = now and (now.disk, now.hosts[-1:]) == (volume.disk, (host,)) and not now.reverting
         return now if same else None
 
-    if why := await _wait_copied(world, calls, name, tell, select, OUTAGE_S, to):
+    if why := await _wait_copied(world, calls, name, tell, select, OUTAGE_S, to, interrupted_s=INTERRUPTED_S):
         text = f"{host} cannot copy {display_name(name)} to {to or 'a replica'}: {why}"
         raise OperationFailed(text, hint="try again when luc doctor --all finds nothing wrong")
     return True
@@ -133,9 +135,11 @@ async def _wait_copied(
     patience_s: float,
     to: str,
     seal: str = "",
+    interrupted_s: float = 0.0,
 ) -> str:
     """Returns "" once a replica has the selected volume or its `seal`, or else why the copy has stalled."""
     watch, pause_s, idle_s = UploadWatch(calls, partial(tell, name)), 0.0, 0.0
+    silence_s = max(patience_s, OUTAGE_S)  # of the disk's own host, whose failover must not wait
     while volume := select(lineage := await watch.read(partial(read_lineage, calls, name))):
         began_s, disk = world.now_s(), await local_disk(calls, lineage, volume)
         if disk and _is_copied(lineage, disk, to, seal):
@@ -144,6 +148,7 @@ async def _wait_copied(
         if disk and is_copying:
             tell(name, disk.progress or disk.at_risk or f"copying it to {to or 'another host'}")
             idle_s = idle_s if seal or memory_seal(name) else 0.0  # a full drive restarts the copy for ever
+            patience_s = max(patience_s, interrupted_s)
         elif disk and not (disk.arriving or disk.left):
             if seal and seal not in disk.seals:
                 break
@@ -152,7 +157,9 @@ async def _wait_copied(
             why = await _order_copy(calls, volume, disk, to) or disk.at_risk or "the copy has stalled"
             if idle_s >= patience_s:
                 return why
-        elif idle_s >= max(patience_s, OUTAGE_S):
+            if idle_s >= IDLE_S:
+                tell(name, f"retrying its copy: {why}")
+        elif idle_s >= silence_s:
             raise OperationFailed(
                 f"{volume.hosts[-1]} does not report {display_name(name)}", hint="try again"
             )
