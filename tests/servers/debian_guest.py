@@ -169,7 +169,8 @@ def test_servers_offer_the_lan_by_which_they_talk(servers: Servers) -> None:
     seconds_until_reached(servers, STAYING, ECHO)
     console = servers.machines[servers.where()["site.web"]].root / "var/lib/luc/console/site.web.log"
     try:
-        wait_until(lambda: re.search(rb"Cloud-init .* finished", console.read_bytes()), 900.0, "cloud-init")
+        while not re.search(rb"Cloud-init .* finished", seen := console.read_bytes()):
+            wait_until(lambda: console.stat().st_size != len(seen), 600.0, "more output of the guest's boot")
     finally:
         print(console.read_text(errors="replace")[-8000:])
     assert UUID in in_web(servers, "cat /sys/class/dmi/id/product_uuid")
