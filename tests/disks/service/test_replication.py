@@ -7,10 +7,11 @@ import sqlite3
 import zlib
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from itertools import cycle
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
-from threading import Event, Thread
+from threading import Event, Thread, current_thread
 
 import pytest
 from msgspec.structs import replace
@@ -34,6 +35,7 @@ from lucos.hypervisors.disk_client import Disks
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.peers import Peer
+from lucos.images.stores.wire import Dialler
 from lucos.lab.processes import wait_until
 from lucos.model import VmSpec
 from lucos.model.vm.volume import NAMELESS
@@ -402,6 +404,26 @@ def test_a_start_that_fails_to_take_a_disk_over_leaves_it_where_it_was(vm: VmHis
     vm.attach(ROOT, former="failed")
     pay(vm, 9)
     vm.checkpoint()
+
+
+def test_a_start_takes_a_disk_over_although_its_connections_time_out_at_first(vm: VmHistory) -> None:
+    h1, _, h3 = vm.hosts
+    connect, lost, starter = Dialler.connect, cycle([True, False]), current_thread()
+
+    def congested(dialler, *route):
+        if (
+            current_thread() is starter
+            and dialler._address[1] == int(h1.address.rpartition(":")[2])
+            and next(lost)
+        ):
+            raise TimeoutError("timed out")
+        return connect(dialler, *route)
+
+    h1.disks.end(vm.names[ROOT], ROOT, "base")
+    with vm.patch.context() as patch:
+        patch.setattr(Dialler, "connect", congested)
+        h3.disks.attach(Attach("next", "base", ROOT, again=True, former=vm.names[ROOT], source="h1"))
+    assert read(h3.served("next"))[:CELL] == PAID
 
 
 def test_a_save_does_not_hold_up_a_move(vm: VmHistory) -> None:

@@ -131,6 +131,7 @@ class Attacher:
         self._disks.generations.begin(vm, folder.name, fresh=label.fresh, same=True)
         there = RemoteDisk(self._disks.reach(address), folder.name)
         try:
+            there.wait_for_link()
             mirror, inherited = self._incoming.take_over(folder, there, address)
         except BaseException:
             if not folder.exists:
