@@ -87,6 +87,8 @@ def test_a_detach_outlasts_an_outage_during_its_copy(outage_s, fails, monkeypatc
 
     async def reported(*question):
         disk, now_s = await local_disk(*question), story.luc.simulation.now_s
+        if began_s and began_s[0] + 60.0 < now_s < began_s[0] + 70.0:
+            return None  # its host misses some polls, too
         if began_s and now_s < began_s[0] + outage_s:
             return replace(disk, replica="", resyncing=now_s < began_s[0] + 5.0, at_risk="its link is down")
         if disk.resyncing:

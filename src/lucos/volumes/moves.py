@@ -138,7 +138,7 @@ async def _wait_copied(
     interrupted_s: float = 0.0,
 ) -> str:
     """Returns "" once a replica has the selected volume or its `seal`, or else why the copy has stalled."""
-    watch, pause_s, idle_s = UploadWatch(calls, partial(tell, name)), 0.0, 0.0
+    watch, pause_s, idle_s, reported_s = UploadWatch(calls, partial(tell, name)), 0.0, 0.0, world.now_s()
     silence_s = max(patience_s, OUTAGE_S)  # of the disk's own host, whose failover must not wait
     while volume := select(lineage := await watch.read(partial(read_lineage, calls, name))):
         began_s, disk = world.now_s(), await local_disk(calls, lineage, volume)
@@ -146,6 +146,7 @@ async def _wait_copied(
             return ""
         is_copying = disk and (disk.resyncing or not (disk.whole or disk.arriving or disk.fetch_error))
         if disk and is_copying:
+            reported_s = world.now_s()
             tell(name, disk.progress or disk.at_risk or f"copying it to {to or 'another host'}")
             idle_s = idle_s if seal or memory_seal(name) else 0.0  # a full drive restarts the copy for ever
             patience_s = max(patience_s, interrupted_s)
@@ -159,7 +160,8 @@ async def _wait_copied(
                 return why
             if idle_s >= IDLE_S:
                 tell(name, f"retrying its copy: {why}")
-        elif idle_s >= silence_s:
+            reported_s = world.now_s()
+        elif began_s - reported_s >= silence_s:
             raise OperationFailed(
                 f"{volume.hosts[-1]} does not report {display_name(name)}", hint="try again"
             )
