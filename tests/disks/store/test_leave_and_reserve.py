@@ -26,11 +26,12 @@ from lucos.disks.replicas.protocol import CHANGE, After, Kind
 from lucos.disks.replicas.secondaries import Session
 from lucos.disks.service import control
 from lucos.disks.store import upkeep
-from lucos.images.blobs import Blobs
+from lucos.images.blobs import Blobs, providers
 from lucos.images.blobs import blobs as blobs_module
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.chunks import ChunkRef, digest
 from lucos.images.blobs.integrity import intact
+from lucos.images.blobs.maintenance import evacuation
 from lucos.images.blobs.maintenance.repair import repair
 from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.drive import reserve_bytes, unreserved_bytes
@@ -149,6 +150,38 @@ def test_a_host_stays_until_the_other_has_space_for_its_data(start: Start) -> No
     leave(h1)
     assert has_image(h2)
     assert has_image(h2, "alpine", DATA[::-1])
+
+
+def test_a_leave_waits_for_the_second_of_two_hosts(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Other writes accept one copy while one of two stores is unreachable."""
+    h1, h2 = start(1), start(2)
+    add_image(h1)
+    h3, take_records = start(3), evacuation.hand_records_over
+
+    def return_after_a_failure() -> Iterator[int]:
+        h3.start()
+        yield 0
+
+    monkeypatch.setattr(evacuation, "hand_records_over", lambda *args: (take_records(*args), h3.stop()))
+    monkeypatch.setattr(evacuation, "outage_attempts", return_after_a_failure)
+    monkeypatch.setattr(providers, "AVOIDED_S", 0.0)
+    leave(h2)
+    h1.stop()
+    assert has_image(h3)
+
+
+def test_a_leave_that_would_keep_one_copy_on_two_hosts_is_refused(start: Start) -> None:
+    h1, h2 = start(1), start(2)
+    add_image(h1)
+    filler = fill(h3 := start(3), 9 * MIB)
+    with pytest.raises(Refused, match="is full"):
+        leave(h2)
+    filler.unlink()
+    h3.stop()
+    with pytest.raises(Refused, match="the image store of h3 does not answer") as refusal:
+        leave(h2)
+    assert "luc host rm" in refusal.value.hint
+    assert not may_delete(h2)
 
 
 def test_a_rotten_copy_on_the_other_host_does_not_count(start: Start) -> None:

@@ -18,7 +18,7 @@ import pytest
 from lucos.disks.service import control
 from lucos.disks.store import upkeep
 from lucos.disks.store.repair import REPAIR_RECORD, Repairer, RepairRecord
-from lucos.disks.store.storage_hosts import LOST_S, StorageHosts, copies_among
+from lucos.disks.store.storage_hosts import LOST_S, StorageHosts
 from lucos.hypervisors.disk_client import Disks
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
@@ -241,11 +241,21 @@ def test_copies_are_made_again_when_hosts_come_go_or_are_lost(monkeypatch: pytes
 
 
 def test_copies_follow_the_number_of_hosts() -> None:
-    assert [copies_among(hosts, hosts) for hosts in range(1, 7)] == [
-        (1, 1), (2, 1), (2, 2), (2, 2), (3, 2), (3, 2),
-    ]  # fmt: skip
-    assert copies_among(2, 1) == (1, 1)
-    assert copies_among(5, 2) == (2, 2)
+    def copies(hosts: int, answering: int, *, leaves: bool = False) -> tuple[int, int]:
+        """The copies and the quorum of a write by h0, which is among the `hosts` unless it leaves."""
+        records, stores = MemoryStore(), {f"h{n}": SilentStore(f"h{n}") for n in range(hosts + leaves)}
+        for number, (node, store) in enumerate(stores.items()):
+            records.put([(f"hosts/{node}", msgspec.json.encode({"address": node}))])
+            store.away = number >= answering + leaves
+        (writer := StorageHosts(records, "h0", stores.__getitem__)).poll()
+        if leaves:
+            writer.leave()
+        with closing(writer.open()) as blobs:
+            return blobs.providers.settings.replicas, blobs.providers.quorum
+
+    assert [copies(hosts, hosts) for hosts in range(1, 7)] == [(1, 1), (2, 1), (2, 2), (2, 2), (3, 2), (3, 2)]
+    assert copies(2, 1) == copies(1, 1, leaves=True) == (1, 1)
+    assert copies(5, 2) == copies(2, 1, leaves=True) == (2, 2)
 
 
 def test_upgraded_hosts_are_no_second_site() -> None:

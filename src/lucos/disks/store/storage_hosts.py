@@ -49,10 +49,9 @@ class StorageHost(msgspec.Struct, frozen=True):
     site: str | None = None
 
 
-def copies_among(hosts: int, used: int) -> tuple[int, int]:
-    """The number of copies per chunk and the write quorum, with `used` of `hosts` storage hosts in use."""
-    replicas = min(1 if hosts < 2 else 2 if hosts < 5 else 3, used)
-    return replicas, max(1, min(replicas // 2 + 1, hosts - 1))
+def copies_among(hosts: int, used: int) -> int:
+    """The number of copies per chunk, with `used` of `hosts` storage hosts in use."""
+    return min(1 if hosts < 2 else 2 if hosts < 5 else 3, used)
 
 
 class StorageHosts:
@@ -80,6 +79,12 @@ class StorageHosts:
     @property
     def staying(self) -> set[str]:
         return {node for node, host in self.listed.items() if not host.leaves}
+
+    @property
+    def quorum(self) -> int:
+        """How many copies a write needs. A pair accepts one, but not from a host that leaves."""
+        leaves = self.node in self.listed.keys() - self.staying
+        return max(1, min(2, len(self.staying) - (0 if leaves else 1)))
 
     @property
     def lost(self) -> set[str]:
@@ -202,9 +207,9 @@ class StorageHosts:
             raise OperationFailed("no host keeps images yet", hint="systemctl status luc-disks says why")
         used, staying = self.heard, self.staying
         # Skip unreachable hosts, unless too few would remain for writes.
-        if len(used & staying) < max(1, min(2, len(staying) - 1)):
+        if len(used & staying) < (quorum := self.quorum):
             used = {*self.listed}
-        replicas, quorum = copies_among(len(staying), len(used & staying))
+        replicas = copies_among(len(staying), len(used & staying))
         near = self._stores[self.node].name if self.node in used else ""
         sites = {self._stores[node].name: site for node, site in self.sites_of(used).items()}
         low: frozenset[str] = frozenset()

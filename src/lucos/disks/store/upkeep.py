@@ -189,6 +189,11 @@ class SharedUpkeep:
         storage_hosts.leave()
         storage_hosts.adjust(self._blobs)
         staying, takers = storage_hosts.staying, storage_hosts.staying & storage_hosts.heard
+        if len(takers) < storage_hosts.quorum:
+            raise Refused(
+                f"the image store of {', '.join(sorted(staying - takers))} does not answer",
+                hint="start luc-disks there; luc host rm removes a host that is permanently lost",
+            )
         self._repairer.close()  # a repair that runs still counts this host's copies
         while not store.seal():
             self._closing.wait(0.01)
