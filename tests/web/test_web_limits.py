@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import socket
 import ssl
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
+from http.client import HTTPResponse
 
 import pytest
 
@@ -13,8 +16,8 @@ from lucos.agent.web import gate
 from lucos.api.login import SavedLogin
 from lucos.api.protocol import REQUEST_BYTES_MAX
 from lucos.api.remote import open_remote
-from lucos.lab.processes import PATIENCE_S
-from lucos.web import limits
+from lucos.lab.processes import PATIENCE_S, wait_until
+from lucos.web import limits, listener
 from support.web_luc import LOOPBACK, WebLuc
 
 
@@ -52,6 +55,32 @@ def test_slow_clients_are_dropped(
     with plain(port) as without_handshake, suppress(ConnectionError, ssl.SSLEOFError):
         assert answer_to(luc, b"GET /v1/ps HTTP/1.1\r\nHo") == b""
         assert without_handshake.recv(1) == b""
+
+
+def test_an_answer_outlasts_the_closing_of_its_connection(
+    luc: WebLuc, look: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Small buffers and a reader that stalls stand in for a slow link."""
+    accepted = []
+
+    def shrink(connection: socket.socket, **_: int) -> None:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+        accepted.append(connection)
+
+    monkeypatch.setattr(listener, "keep_alive", shrink)
+    monkeypatch.setattr("asyncio.constants.SSL_SHUTDOWN_TIMEOUT", 0.05)
+    monkeypatch.setattr(limits, "CLOSE_S", 0.05)
+    with luc.server_in_thread(), socket.socket() as raw:
+        raw.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        raw.settimeout(PATIENCE_S)
+        raw.connect((LOOPBACK, luc.port))
+        with luc.tls.wrap_socket(raw, server_hostname=LOOPBACK) as line, HTTPResponse(line) as answer:
+            head = f"GET /openapi.json HTTP/1.1\r\nHost: h1\r\nAuthorization: Bearer {look}"
+            line.sendall(f"{head}\r\nConnection: close\r\n\r\n".encode())
+            answer.begin()
+            time.sleep(1.0)  # the stall
+            assert "/v1/ps" in json.load(answer)["paths"]
+            wait_until(lambda: accepted[0].fileno() < 0, PATIENCE_S, "the close without the client's reply")
 
 
 def test_large_requests_are_refused_unread(luc: WebLuc, govern: str) -> None:

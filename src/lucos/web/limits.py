@@ -12,6 +12,8 @@ HEAD_S = 10.0
 """Timeout for the TLS handshake, and again for the headers of each request."""
 HEAD_BYTES_MAX = 32 * 1024
 BODY_S = 30.0
+CLOSE_S = 15.0
+"""How long a client that has received the whole answer may take to close its side, at least."""
 REQUESTS_PER_S = 50.0
 BURST = 500.0
 BAD_TOKEN_COST = 50.0

@@ -11,6 +11,8 @@ import os
 import socket
 import ssl
 from contextlib import suppress
+from math import inf
+from weakref import WeakValueDictionary
 
 from starlette.types import ASGIApp
 from uvicorn import Config
@@ -20,7 +22,7 @@ from uvicorn.server import ServerState
 from lucos.api.protocol import OUTAGE_S
 from lucos.api.tls import server_context
 from lucos.api.web import ServerTask
-from lucos.common.connections import keep_alive
+from lucos.common.connections import keep_alive, tcp_info
 from lucos.common.errors import InputError, Refused
 from lucos.model.host_port import at_port
 from lucos.web import limits
@@ -79,14 +81,16 @@ class Listener:
         self._config.load()
         self._state = ServerState()
         self._open: dict[socket.socket, str] = {}
+        self._transports = WeakValueDictionary[socket.socket, asyncio.Transport]()
         self._socket = _listen(task.address, task.port)
 
     async def serve(self, ended: asyncio.Event) -> None:
         with self._socket:
             async with asyncio.TaskGroup() as tasks:
-                accepting = tasks.create_task(self._accept())
+                loops = [tasks.create_task(self._accept()), tasks.create_task(self._end_closed())]
                 await ended.wait()
-                accepting.cancel()
+                for task in loops:
+                    task.cancel()
 
     async def _accept(self) -> None:
         loop, handshakes = asyncio.get_running_loop(), set[asyncio.Task[None]]()
@@ -113,15 +117,26 @@ class Listener:
         try:
             keep_alive(connection, idle_s=30, interval_s=10, timeout_s=OUTAGE_S)
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            await asyncio.get_running_loop().connect_accepted_socket(
+            self._transports[connection], _ = await asyncio.get_running_loop().connect_accepted_socket(
                 lambda: _Http(self._config, self._state, {}),
                 connection,
                 ssl=self._current_tls(),
                 ssl_handshake_timeout=limits.HEAD_S,
+                ssl_shutdown_timeout=inf,  # a timeout would discard the end of an answer on a slow link
             )
         except OSError:
-            with suppress(OSError):  # its transport closes it
-                connection.shutdown(socket.SHUT_RDWR)
+            _hang_up(connection)
+
+    async def _end_closed(self) -> None:
+        """End the closed connections whose clients have received everything, but do not close their side."""
+        before = set[socket.socket]()
+        while True:
+            await asyncio.sleep(limits.CLOSE_S)
+            closing = [each for each, transport in self._transports.items() if transport.is_closing()]
+            delivered = {*filter(_is_delivered, closing)}
+            for connection in delivered & before:
+                _hang_up(connection)
+            before = delivered
 
     def _current_tls(self) -> ssl.SSLContext:
         """While a renewal has replaced only one of the files, the old pair serves."""
@@ -137,6 +152,19 @@ class Listener:
         with suppress(OSError):
             return [(found.st_ino, found.st_ctime_ns) for found in map(os.stat, self._files)]
         return []
+
+
+def _is_delivered(connection: socket.socket) -> bool:
+    try:
+        info = tcp_info(connection)
+    except OSError:  # it has ended
+        return False
+    return not (info.unsent_bytes or info.unacked_segments)
+
+
+def _hang_up(connection: socket.socket) -> None:
+    with suppress(OSError):  # its transport closes it
+        connection.shutdown(socket.SHUT_RDWR)
 
 
 def _listen(address: str, port: int) -> socket.socket:
