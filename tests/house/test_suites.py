@@ -145,7 +145,7 @@ class Checkout:
 
     def start(self, line):
         return subprocess.Popen(
-            ["bash", "-c", line],
+            ["env", "--default-signal", "bash", "-c", line],  # nohup ignores SIGHUP
             cwd=self.root,
             env={"PATH": os.environ["PATH"]},
             stdout=subprocess.PIPE,
