@@ -80,8 +80,8 @@ def results_of(bed, lasts_s, request):
             names = [case["name"] for case in selected if case.get("wave") is wave]
             with booted(bed, wave.hosts, request.config) as luc:
                 results[wave] = wave.run(luc, names, lasts_s, ceil(lasts_s * DATA_MIB_PER_S))
-                if any(result.error for result in results[wave].values()):
-                    print(luc.logs())
+                if failed := [result for result in results[wave].values() if result.error]:
+                    failed[0].error = f"{luc.logs()}\n{failed[0].error}"
         assert results[wave], "the servers of this wave could not be set up"
         return results[wave]
 
