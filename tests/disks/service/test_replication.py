@@ -5,8 +5,10 @@ from __future__ import annotations
 import errno
 import sqlite3
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from functools import partial
 from itertools import cycle
 from pathlib import Path
 from random import Random
@@ -19,6 +21,7 @@ from msgspec.structs import replace
 from lucos.actors.disks import BEHIND, ImageTask, Verb
 from lucos.common.errors import OperationFailed, Refused, UnknownObject
 from lucos.compat.disk_journals import CHANGE
+from lucos.disks.guest import memory_disks
 from lucos.disks.guest.attachment import Attach
 from lucos.disks.guest.generations import Journal
 from lucos.disks.guest.inventory import Inventory
@@ -35,7 +38,8 @@ from lucos.hypervisors.disk_client import Disks
 from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.peers import Peer
-from lucos.images.stores.wire import Dialler
+from lucos.images.stores import outages
+from lucos.images.stores.wire import Connection, Dialler, Op
 from lucos.lab.processes import wait_until
 from lucos.model import VmSpec
 from lucos.model.vm.volume import NAMELESS
@@ -406,24 +410,69 @@ def test_a_start_that_fails_to_take_a_disk_over_leaves_it_where_it_was(vm: VmHis
     vm.checkpoint()
 
 
-def test_a_start_takes_a_disk_over_although_its_connections_time_out_at_first(vm: VmHistory) -> None:
+def lose_answers(vm: VmHistory, op: Op, is_lost: Callable[[], bool]) -> None:
+    """The other host carries these requests out, and the link breaks before their answers arrive."""
+    send = Connection.send
+
+    def breaking(connection, sent, *args, **options):
+        send(connection, sent, *args, **options)
+        if sent == op and is_lost():
+            connection.answer()
+            raise TimeoutError("timed out")
+
+    vm.patch.setattr(outages, "OUTAGE_S", 60.0)
+    vm.patch.setattr(Connection, "send", breaking)
+
+
+def take_over_on_h3(vm: VmHistory) -> Mirror:
     h1, _, h3 = vm.hosts
+    h1.disks.end(vm.names[ROOT], ROOT, "base")
+    h3.disks.attach(Attach("next", "base", ROOT, again=True, former=vm.names[ROOT], source="h1"))
+    return h3.served("next")
+
+
+def test_a_start_takes_a_disk_over_although_its_connections_time_out_at_first(vm: VmHistory) -> None:
     connect, lost, starter = Dialler.connect, cycle([True, False]), current_thread()
+    port = int(vm.hosts[0].address.rpartition(":")[2])
 
     def congested(dialler, *route):
-        if (
-            current_thread() is starter
-            and dialler._address[1] == int(h1.address.rpartition(":")[2])
-            and next(lost)
-        ):
+        if current_thread() is starter and dialler._address[1] == port and next(lost):
             raise TimeoutError("timed out")
         return connect(dialler, *route)
 
-    h1.disks.end(vm.names[ROOT], ROOT, "base")
     with vm.patch.context() as patch:
+        patch.setattr(outages, "OUTAGE_S", 60.0)
         patch.setattr(Dialler, "connect", congested)
-        h3.disks.attach(Attach("next", "base", ROOT, again=True, former=vm.names[ROOT], source="h1"))
-    assert read(h3.served("next"))[:CELL] == PAID
+        disk = take_over_on_h3(vm)
+    assert read(disk)[:CELL] == PAID
+
+
+@pytest.mark.parametrize("op", [Op.DISK_RENAME, Op.DISK_FREEZE])
+def test_a_start_takes_a_disk_over_although_an_answer_is_lost(vm: VmHistory, op: Op) -> None:
+    lose_answers(vm, op, (losses := [False, True]).pop)
+    assert read(take_over_on_h3(vm))[:CELL] == PAID
+    assert not losses
+
+
+def test_the_fetch_of_saved_memory_waits_for_its_former_host(vm: VmHistory, tmp_path: Path) -> None:
+    h1, _, h3 = vm.hosts
+    saved, fetched, healed = tmp_path / "saved", tmp_path / "fetched", Event()
+    saved.write_bytes(PAID)
+    vm.patch.setattr(memory_disks, "HEAD_BYTES", CELL)
+    memory_disks.copy_memory(h1.disks, vm.names[ROOT], ROOT, str(saved), to_disk=True)
+    lose_answers(vm, Op.DISK_READ, lambda: not healed.is_set())
+    take_over_on_h3(vm)
+    fetch = partial(memory_disks.copy_memory, h3.disks, "next", ROOT, str(fetched), to_disk=False)
+    with ThreadPoolExecutor() as threads:
+        fetching = threads.submit(fetch)
+        wait_until(lambda: fetching.done() or "retrying" in str(h3.disks.transfers()), 60.0, "a retry")
+        h3.disks.images.abort_transfer(ROOT)
+        assert "was killed" in str(fetching.exception())
+        fetching = threads.submit(fetch)
+        wait_until(lambda: fetching.done() or "retrying" in str(h3.disks.transfers()), 60.0, "a retry")
+        healed.set()
+        fetching.result()
+    assert fetched.read_bytes() == PAID
 
 
 def test_a_save_does_not_hold_up_a_move(vm: VmHistory) -> None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
+from functools import partial
+from typing import TypeVar
 
 from lucos.common.errors import LucError
 from lucos.disks.guest.cloud_init_seeds import seed_disk
@@ -19,7 +21,10 @@ from lucos.disks.service.control import Request, request
 from lucos.disks.state.guest_disk import GuestDisk
 from lucos.disks.state.served_disks import ServedDisks
 from lucos.images.stores import StoreAway
+from lucos.images.stores.outages import ride_out
 from lucos.model.vm.pools import DEFAULT_POOL
+
+T = TypeVar("T")
 
 
 @request("attach")
@@ -125,14 +130,15 @@ class Attacher:
         """Take over the stopped disk `former` of another host."""
         vm = label.volume
         self._disks.generations.check(vm, folder.name)
-        files = RemoteDisk(self._disks.reach(address), former).rename(folder.name, label)
+        stopped = RemoteDisk(self._disks.reach(address), former)
+        files = self._despite_outage(vm, partial(stopped.rename, folder.name, label))
         self._disks.nvram.write(folder.name, files)
         replicated = bool(folder.record.owner)
         self._disks.generations.begin(vm, folder.name, fresh=label.fresh, same=True)
         there = RemoteDisk(self._disks.reach(address), folder.name)
         try:
-            there.wait_for_link()
-            mirror, inherited = self._incoming.take_over(folder, there, address)
+            frozen = self._despite_outage(vm, there.freeze)
+            mirror, inherited = self._incoming.take_over(folder, there, frozen, address)
         except BaseException:
             if not folder.exists:
                 with suppress(LucError):  # on failure, the source's copy goes to the trash
@@ -152,6 +158,11 @@ class Attacher:
             raise
         mirror.close()
         return self._open_grown(folder, label, size_bytes)
+
+    def _despite_outage(self, vm: str, ask: Callable[[], T]) -> T:
+        """Repeat an idempotent request until the former host answers."""
+        with self._disks.images.transfer(vm, "taking its disk over"):
+            return ride_out(ask)
 
     def _open_grown(self, folder: GuestDisk, label: Label, size_bytes: int) -> Mirror:
         if size_bytes > Base(folder.path, self._disks.blobs).state.size_bytes:

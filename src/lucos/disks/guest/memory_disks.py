@@ -9,7 +9,9 @@ from lucos.common.errors import OperationFailed
 from lucos.disks.guest.guest_disks import GuestDisks
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.transfer import FLUSH_BYTES
+from lucos.disks.nbd.faults import fault_of
 from lucos.images.formats.qemu import Progress
+from lucos.images.stores.outages import retried
 
 HEAD_BYTES = 1 << 20
 """The file follows a head that has its size. That is written last."""
@@ -22,8 +24,9 @@ def copy_memory(disks: GuestDisks, disk: str, vm: str, path: str, to_disk: bool)
         with disks.images.transfer(vm, step) as progress:
             copy(disks.mirror(disk), path, progress)
     except OSError as error:
-        why = f"the memory of {vm} cannot be copied: {error.strerror}"
-        raise OperationFailed(why, hint="luc pool ls shows the pools") from error
+        fault = fault_of(error)
+        why = f"the memory of {vm} cannot be copied: {fault.message or error.strerror}"
+        raise OperationFailed(why, hint=fault.hint or "luc pool ls shows the pools") from error
 
 
 def _write(mirror: Mirror, path: str, progress: Progress) -> None:
@@ -41,6 +44,7 @@ def _write(mirror: Mirror, path: str, progress: Progress) -> None:
 
 
 def _read(mirror: Mirror, path: str, progress: Progress) -> None:
+    @retried
     def read(offset: int, count_bytes: int) -> memoryview:
         with mirror.kept_open():
             mirror.ready(offset, count_bytes)

@@ -9,7 +9,7 @@ from contextlib import suppress
 from lucos.common.atomic_files import sync_folder
 from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.disks.guest.folders import Label
-from lucos.disks.migration.disk_transfer import Expected, RemoteDisk
+from lucos.disks.migration.disk_transfer import Expected, Frozen, RemoteDisk
 from lucos.disks.migration.incoming_disk import IncomingDisk
 from lucos.disks.mirrors import Mirror
 from lucos.disks.mirrors.local.copy import DISK
@@ -39,7 +39,11 @@ class MigrationDestination:
 
             def take_over() -> Mirror:
                 self._disks.check_writable(folder)  # before the source stops taking writes
-                mirror, inherited = self.take_over(folder, there, expected.source, replica, expected.used)
+                kept = replica if replica and secondaries.has(replica) else ""
+                frozen = there.freeze(kept)
+                mirror, inherited = self.take_over(
+                    folder, there, frozen, expected.source, kept, expected.used
+                )
                 self._disks.apply_replication(folder, mirror, inherited)
                 return mirror
 
@@ -91,15 +95,19 @@ class MigrationDestination:
             arriving.take()
 
     def take_over(
-        self, folder: GuestDisk, there: RemoteDisk, address: str, replica: str = "", used: Sequence[int] = ()
+        self,
+        folder: GuestDisk,
+        there: RemoteDisk,
+        frozen: Frozen,
+        address: str,
+        replica: str = "",
+        used: Sequence[int] = (),
     ) -> tuple[Mirror, State]:
         """Take over the disk `there`; return it and its replica state.
 
         Promotes a local replica if possible.
         """
         secondaries = self._disks.replication.secondaries
-        replica = replica if replica and secondaries.has(replica) else ""
-        frozen = there.freeze(replica)
         folder.update(source=address, source_host=frozen.node, source_seals=frozen.seals)
         self._disks.follow(there, folder)
         inherited, keep_as = self._disks.replication.inherit(frozen, address, folder.record.policy)

@@ -12,7 +12,6 @@ from typing import Annotated, Protocol, TypeVar
 import msgspec
 
 from lucos.common.errors import LucError, Refused, Unreachable
-from lucos.common.retries import Attempts, retry
 from lucos.disks.guest.folders import Label
 from lucos.disks.mirrors.handover import LISTED_MAX, Handover
 from lucos.disks.mirrors.seal_transfer import ChunkLayers, SealOffer
@@ -21,7 +20,7 @@ from lucos.disks.replicas.choice import Policy
 from lucos.disks.replicas.protocol import Fallback, Probe, Promotion, id_of, number_of
 from lucos.disks.replicas.state import State
 from lucos.images.blobs import Version
-from lucos.images.stores.base import StoreFailed
+from lucos.images.stores.base import StoreAway, StoreFailed
 from lucos.images.stores.chunk_server import Handler, handler
 from lucos.images.stores.requests import DISK_NAME
 from lucos.images.stores.wire import Dialler, Frame, Op
@@ -29,8 +28,6 @@ from lucos.model.ready import ready
 
 WINDOW_BYTES = 8 << 20
 """Bytes requested in advance on each connection that copies a disk."""
-CONNECT_S = 60.0
-"""How long the takeover of a stopped disk waits for a silent or congested link."""
 _BRIEF = 1
 """As the offset of `DISK_FREEZE`: this host can read a `Handover.bitmap`."""
 
@@ -163,23 +160,13 @@ class RemoteDisk:
 
     def rename(self, disk: str, label: Label) -> dict[str, bytes]:
         """Give an ended disk another name. Returns its UEFI variables and TPM."""
-        with _answering(), closing(_despite_outage(self._dialler.connect)) as connection:
+        with _answering(), closing(self._dialler.connect()) as connection:
             connection.set_timeout(None)  # it is flushed first
             connection.send(Op.DISK_RENAME, self._disk, payload=msgspec.msgpack.encode((disk, label)))
             try:
                 return msgspec.msgpack.decode(connection.answer(), type=dict[str, bytes])
             except StoreFailed as error:
                 raise Refused(error.message, hint=error.hint) from None
-
-    def wait_for_link(self) -> None:
-        """Leave a connection for the next request, which cannot be repeated."""
-
-        def connect() -> None:
-            with self._dialler.connection():
-                pass
-
-        with _answering():
-            _despite_outage(connect)
 
     def freeze(self, replica: str = "") -> Frozen:
         try:
@@ -262,10 +249,6 @@ class RemoteDisk:
             return connection.answer()
 
 
-def _despite_outage(connect: Callable[[], T]) -> T:
-    return retry(connect, TimeoutError, Attempts(0.5, CONNECT_S))
-
-
 def _decoded(answer: bytearray, kind: type[T]) -> T:
     try:
         return msgspec.msgpack.decode(answer, type=kind)
@@ -279,7 +262,7 @@ def _answering() -> Iterator[None]:
         yield
     except OSError as error:
         why = error.strerror or error
-        raise StoreFailed(f"the disk service of the other host does not answer: {why}") from error
+        raise StoreAway(f"the disk service of the other host does not answer: {why}") from error
 
 
 def disk_handlers(source: DiskSource, destination: DiskDestination) -> Mapping[int, Handler]:

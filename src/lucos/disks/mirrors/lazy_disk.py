@@ -681,6 +681,8 @@ class LazyDisk(ABC):
         """`_original`, which may have to wait for a store that is being started again."""
         if chunk in self._local.lost:
             raise OperationFailed("the guest wrote it, and it was lost on its way to the disk")
+        if self._states[chunk] == ELSEWHERE:  # a guest pauses for its former host, and users see why
+            return self._original(chunk, into)
         until_s = monotonic() + AWAY_S
         while True:
             try:
