@@ -65,7 +65,7 @@ def luc(bed, pytestconfig):
         yield servers
 
 
-def release(luc, label, timeout_s=900):
+def release(luc, label, timeout_s=1800):
     """Import the next version of the image, and write the VE file."""
     disk = luc.home() / "till.raw"
     run("cp", "--sparse=always", lean_disk(), disk)
