@@ -165,14 +165,14 @@ class SlowStream:
 
     async def read(self):
         data = await self._stream.read()
-        await asyncio.sleep(8 * len(data) / 20e6)
+        await asyncio.sleep(8 * len(data) / 10e6)
         return data
 
 
 def test_a_slow_line_takes_a_vm_only_for_a_long_overload(chain_of):
     chain = chain_of(shop=1, hq=1)
     chain.agent("hq").sites.serve(PROBE, lambda peer, stream: take_probe(peer, SlowStream(stream)))
-    chain.start(ALLOWED + "memory_mib = 2048")  # 14 minutes
+    chain.start(ALLOWED + "memory_mib = 2048")  # 14 minutes, compressed to half
     assert chain.after(400, full=True) == "shop"
     assert chain.after(300, full=True) == "hq"
 
