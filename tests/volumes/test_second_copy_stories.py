@@ -102,6 +102,18 @@ def test_a_detach_outlasts_an_outage_during_its_copy(outage_s, fails, monkeypatc
     assert began_s
 
 
+def test_a_detach_outlasts_an_outage_of_the_registry_during_its_copy(monkeypatch) -> None:
+    story = Pooled()
+    disks, simulation, cut_off = story.fleet.disks, story.luc.simulation, story.luc.registry.cut_off
+    monkeypatch.setattr(disks, "_settings", replace(disks._settings, disk_copy_mibps=0.2))
+    agent, began_s = SimulatedAgent(story.luc, story.others[-1]), simulation.now_s
+    simulation.schedule(30.0, lambda: cut_off.add(story.others[-1]))
+    simulation.schedule(50.0, cut_off.clear)
+    assert agent.run(agent.call(requests.DetachDisk("d"))).ok
+    assert simulation.now_s > began_s + 50.0
+    assert story.store.replicas[DISK].in_sync
+
+
 def test_stopped_disks_survive_a_host_that_never_returns_from_its_reboot() -> None:
     story = Pooled()
     story.do(requests.Stop(VM))

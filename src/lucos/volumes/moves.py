@@ -147,6 +147,7 @@ async def _wait_copied(
         is_copying = disk and (disk.resyncing or not (disk.whole or disk.arriving or disk.fetch_error))
         if disk and is_copying:
             reported_s = world.now_s()
+            watch.note_progress(volume.hosts[-1])
             tell(name, disk.progress or disk.at_risk or f"copying it to {to or 'another host'}")
             idle_s = idle_s if seal or memory_seal(name) else 0.0  # a full drive restarts the copy for ever
             patience_s = max(patience_s, interrupted_s)

@@ -1,4 +1,4 @@
-"""Lets the wait for an upload outlast a short outage of the registry or of the uploading host."""
+"""Lets the wait for an upload or a copy outlast a short outage of the registry or of the disk's host."""
 
 from __future__ import annotations
 
@@ -38,6 +38,10 @@ class UploadWatch:
     async def read(self, records: Callable[[], Awaitable[T]]) -> T:
         return await (despite_outage(self._calls, records, self._tell) if self._tries else records())
 
+    def note_progress(self, host: str) -> None:
+        if self._patient:
+            self._tries[host] = round(OUTAGE_S / ANSWER_S)
+
     def silent(self, answers: Mapping[str, VolumesChecked | None]) -> set[str]:
         """The hosts to give up after this poll."""
         lost = set()
@@ -47,6 +51,6 @@ class UploadWatch:
                 self._tell(f"waiting: {host} does not answer")
             elif answer is None:
                 lost.add(host)
-            elif self._patient and any(disk.progress for disk in answer.disks):
-                self._tries[host] = round(OUTAGE_S / ANSWER_S)
+            elif any(disk.progress for disk in answer.disks):
+                self.note_progress(host)
         return lost
