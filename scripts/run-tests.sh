@@ -12,6 +12,7 @@ status=0
 output=$(mktemp)
 beside=''
 trap '[ -z "$beside" ] || kill "$beside" 2>/dev/null; rm -f "$output"' EXIT
+trap 'exit 130' INT # pytest handles Ctrl-C, so bash would start the next part
 
 # The kernel shares the CPU between sessions first, then within each.
 setsid bash -c '{ echo 10 >/proc/self/autogroup; } 2>/dev/null; exec nice -n 10 "$@"' _ \
