@@ -72,8 +72,7 @@ class Runner:
         total, running = len(waiting), dict[Future[None], Suite]()
         with ThreadPoolExecutor(jobs) as pool:
             while running or (waiting and not self._interrupted):
-                machine_free = all(suite.has_own_servers for suite in running.values())
-                suite = next((it for it in waiting if it.has_own_servers or machine_free), None)
+                suite = next((it for it in waiting if all(map(it.can_run_beside, running.values()))), None)
                 if suite and len(running) < jobs and not self._interrupted:
                     waiting.remove(suite)
                     running[pool.submit(self._check, suite, f"{total - len(waiting)}/{total}")] = suite

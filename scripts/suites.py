@@ -25,11 +25,11 @@ class Suite:
     requires: list[str] = field(default_factory=list)
     variables: dict[str, str] = field(default_factory=dict)
     tests: list[str] = field(default_factory=list)
+    alone: bool = False
 
-    @property
-    def has_own_servers(self) -> bool:
-        """Whether it can run beside any suite. The others use this machine's labs and packages."""
-        return "deb" in self.builds.split()
+    def can_run_beside(self, other: Suite) -> bool:
+        """Suites without their own servers share this machine's labs and packages."""
+        return not (self.alone or other.alone) and "deb" in f"{self.builds} {other.builds}".split()
 
     def test_paths(self) -> list[str]:
         patterns = [*self.tests, *re.findall(r"\btests/[\w/.*-]+", self.run)]

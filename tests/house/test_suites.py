@@ -232,6 +232,12 @@ def test_only_suites_with_their_own_servers_run_beside_others(checkout):
     assert checkout.ran() == ["deb", "reader", "clone"]
 
 
+def test_a_suite_that_needs_the_machine_waits_until_it_is_alone(checkout):
+    (checkout.root / "tests/suites.toml").write_text(TABLE.replace("[first]", "[first]\nalone = true"))
+    checkout.sh("mkfifo build/pipe; make release-check SUITE='reader first writer' JOBS=2")
+    assert checkout.ran() == ["deb", "reader", "first1"]
+
+
 def test_a_changed_test_outdates_only_its_suite_and_a_document_none(checkout):
     status = "make release-status SUITE='first writer'"
     checkout.sh("make release-check SUITE='first writer'")
