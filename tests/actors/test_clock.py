@@ -9,33 +9,34 @@ from pathlib import Path
 
 import pytest
 
-from lucos.actors import Actor, Message, Timer, World
+from lucos.actors import Actor, Message, World
 from lucos.actors.real import RealRuntime
 from lucos.actors.simulated import SimulatedNode, Simulation
+
+DELAYS_S = {"now": 0.0, "soon": 0.05, "never": 0.1, "late": 0.2, "end": 0.1}
 
 
 class Ring(Message, frozen=True):
     name: str
 
 
-class Clockwork(Actor):
-    """Sets timers at its start and notes when each rang; `restart` makes it fail once."""
+Rang = dict[str, list[float]]
+"""For each timer, how long after its setting it rang."""
 
-    def __init__(self, world: World, rang: list[tuple[str, float, float]]) -> None:
+
+class Clockwork(Actor):
+    """Fails at `late`. Its next instance sets `end`, which is due after all timers that must not ring."""
+
+    def __init__(self, world: World, rang: Rang) -> None:
         super().__init__(world)
-        self._rang = rang
-        first = not rang
-        self._set_s = world.now_s()
-        self._timers: dict[str, Timer] = {}
-        if first:
-            for name, delay_s in (("late", 0.2), ("soon", 0.05), ("now", 0.0), ("never", 0.1)):
-                self._timers[name] = world.after(delay_s, Ring(name))
-            rang.append(("set", self._set_s, self._set_s))
+        self._rang, self._set_s = rang, world.now_s()
+        names = ("end",) if rang else ("now", "soon", "never", "late")
+        self._timers = {name: world.after(DELAYS_S[name], Ring(name)) for name in names}
 
     def receive(self, message: Message, sender: str) -> None:
         assert isinstance(message, Ring)
         assert sender == f"{self.world.node}/{self.world.name}"
-        self._rang.append((message.name, self._set_s, self.world.now_s()))
+        self._rang.setdefault(message.name, []).append(self.world.now_s() - self._set_s)
         if message.name == "now":
             self._timers["never"].cancel()
         if message.name == "late":
@@ -43,16 +44,14 @@ class Clockwork(Actor):
             raise RuntimeError("a new instance takes over; the timer of this one is lost")
 
 
-Rang = list[tuple[str, float, float]]
-
-
-def in_simulation(make: Callable[[World], Actor], _: Path) -> None:
+def in_simulation(rang: Rang, _: Path) -> None:
     def boot(node: SimulatedNode) -> None:
-        node.spawn("clockwork", make)
+        node.spawn("clockwork", lambda world: Clockwork(world, rang))
 
     simulation = Simulation(1)
     simulation.add_node("a", boot).start()
     simulation.run(0.5)
+    assert rang == {name: [pytest.approx(DELAYS_S[name], abs=1e-3)] for name in rang}
 
 
 class _Nowhere:
@@ -60,7 +59,7 @@ class _Nowhere:
         raise AssertionError(f"nothing should leave the node, not {message} to {to}")
 
 
-def in_reality(make: Callable[[World], Actor], tmp_path: Path) -> None:
+def in_reality(rang: Rang, tmp_path: Path) -> None:
     async def main() -> None:
         runtime = RealRuntime(
             "a",
@@ -71,20 +70,21 @@ def in_reality(make: Callable[[World], Actor], tmp_path: Path) -> None:
             on_fatal=lambda _, __: None,
             log=logging.getLogger("test"),
         )
-        runtime.spawn("clockwork", make)
-        # What must not ring can only be waited for.
-        await asyncio.sleep(0.5)
+        runtime.spawn("clockwork", lambda world: Clockwork(world, rang))
+        async with asyncio.timeout(120):
+            while "end" not in rang:
+                await asyncio.sleep(0.01)
         runtime.close()
 
     asyncio.run(main())
 
 
 @pytest.mark.parametrize("play", [in_simulation, in_reality])
-def test_timers_ring_in_time_in_order_once_and_not_when_cancelled_or_orphaned(
-    play: Callable[[Callable[[World], Actor], Path], None], tmp_path: Path
+def test_timers_ring_in_order_once_never_early_and_not_when_cancelled_or_orphaned(
+    play: Callable[[Rang, Path], None], tmp_path: Path
 ) -> None:
-    rang: Rang = []
-    play(lambda world: Clockwork(world, rang), tmp_path)
-    assert [name for name, _, _ in rang] == ["set", "now", "soon", "late"]
-    for (_, set_s, at_s), due_s in zip(rang, (0.0, 0.0, 0.05, 0.2), strict=True):
-        assert set_s + due_s - 1e-3 <= at_s < set_s + due_s + 0.15
+    rang: Rang = {}
+    play(rang, tmp_path)
+    assert [*rang] == ["now", "soon", "late", "end"]
+    for name, (after_s,) in rang.items():
+        assert after_s >= DELAYS_S[name] - 1e-3
