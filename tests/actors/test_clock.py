@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import pytest
@@ -12,8 +12,11 @@ import pytest
 from lucos.actors import Actor, Message, World
 from lucos.actors.real import RealRuntime
 from lucos.actors.simulated import SimulatedNode, Simulation
+from support.waiting import until
 
 DELAYS_S = {"now": 0.0, "soon": 0.05, "never": 0.1, "late": 0.2, "end": 0.1}
+# In real time, a stall between two settings can change any other order.
+IN_DUE_ORDER = ("now", "soon", "never", "late")
 
 
 class Ring(Message, frozen=True):
@@ -27,10 +30,10 @@ Rang = dict[str, list[float]]
 class Clockwork(Actor):
     """Fails at `late`. Its next instance sets `end`, which is due after all timers that must not ring."""
 
-    def __init__(self, world: World, rang: Rang) -> None:
+    def __init__(self, world: World, rang: Rang, order: Sequence[str] = IN_DUE_ORDER) -> None:
         super().__init__(world)
         self._rang, self._set_s = rang, world.now_s()
-        names = ("end",) if rang else ("now", "soon", "never", "late")
+        names = ("end",) if rang else order
         self._timers = {name: world.after(DELAYS_S[name], Ring(name)) for name in names}
 
     def receive(self, message: Message, sender: str) -> None:
@@ -46,7 +49,7 @@ class Clockwork(Actor):
 
 def in_simulation(rang: Rang, _: Path) -> None:
     def boot(node: SimulatedNode) -> None:
-        node.spawn("clockwork", lambda world: Clockwork(world, rang))
+        node.spawn("clockwork", lambda world: Clockwork(world, rang, IN_DUE_ORDER[::-1]))
 
     simulation = Simulation(1)
     simulation.add_node("a", boot).start()
@@ -71,9 +74,7 @@ def in_reality(rang: Rang, tmp_path: Path) -> None:
             log=logging.getLogger("test"),
         )
         runtime.spawn("clockwork", lambda world: Clockwork(world, rang))
-        async with asyncio.timeout(120):
-            while "end" not in rang:
-                await asyncio.sleep(0.01)
+        await until(lambda: "end" in rang, "the last timer")
         runtime.close()
 
     asyncio.run(main())

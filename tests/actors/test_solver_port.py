@@ -23,6 +23,7 @@ from lucos.placement.problem import Budget, Problem, Status
 from lucos.placement.worker import NICENESS, Reply, Request, frame
 from lucos.simulator import SimulatedCluster
 from support.asking import Client
+from support.waiting import until
 
 WORK = Budget(work=0.5)
 # Workers that misbehave: they read a frame, or not, and never answer it.
@@ -56,13 +57,8 @@ class Asker:
     def tell(self, call_id: int, what: Problem | None = None, deadline_s: float = 30.0) -> None:
         self.solver.receive(Solve(call_id, what or problem(), WORK, deadline_s), "asker")
 
-    async def until(self, condition: Callable[[], bool], timeout_s: float = 30.0) -> None:
-        async with asyncio.timeout(timeout_s):
-            while not condition():
-                await asyncio.sleep(0.01)
-
     async def answer(self, call_id: int) -> Solved:
-        await self.until(lambda: call_id in self.answers)
+        await until(lambda: call_id in self.answers)
         return self.answers[call_id]
 
     async def ask(self, call_id: int, what: Problem | None = None, deadline_s: float = 30.0) -> Solved:
@@ -94,7 +90,7 @@ def test_a_warmed_process_solves_at_a_low_priority_one_problem_after_the_other()
     async def story(asker: Asker) -> None:
         assert asker.solver.pid is None
         asker.solver.receive(Warm(), "asker")
-        await asker.until(lambda: asker.solver.pid is not None)
+        await until(lambda: asker.solver.pid is not None)
         pid = asker.solver.pid
         for call_id in (1, 2, 3):
             asker.tell(call_id)
@@ -145,7 +141,7 @@ def test_a_process_that_died_between_problems_is_replaced_unnoticed() -> None:
         first = asker.solver.pid
         assert first is not None
         os.kill(first, signal.SIGKILL)
-        await asyncio.sleep(0.2)
+        await until(lambda: asker.solver._process.returncode is not None, "its exit")
         assert (await asker.ask(2)).solution is not None
 
     play(story)
@@ -176,7 +172,7 @@ def test_a_process_that_takes_too_long_is_killed_at_the_deadline() -> None:
         began_s = time.monotonic()
         asker.tell(1, deadline_s=0.3)
         asker.tell(2, deadline_s=0.6)
-        await asker.until(lambda: asker.solver.pid is not None)
+        await until(lambda: asker.solver.pid is not None)
         pid = asker.solver.pid
         assert pid is not None
         assert (await asker.answer(1)).kind == "Unreachable"
@@ -201,7 +197,7 @@ def test_an_idle_process_is_ended_and_started_again_when_needed() -> None:
         assert (await asker.ask(1)).solution is not None
         first = asker.solver.pid
         assert first is not None
-        await asker.until(lambda: asker.solver.pid is None)
+        await until(lambda: asker.solver.pid is None)
         assert not alive(first)
         assert (await asker.ask(2)).solution is not None
 

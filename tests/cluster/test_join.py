@@ -45,7 +45,7 @@ from lucos.environments.name_lookup import left_behind
 from lucos.images.stores import FileStore
 from lucos.images.stores.packs import begin_packs
 from lucos.overlay import Member
-from support.registry_hosts import until
+from support.waiting import until
 
 H1 = "127.0.0.1"
 H2 = "127.0.0.2"

@@ -26,7 +26,8 @@ from lucos.hosts import calls
 from lucos.hosts.address_change import AddressWatcher, check_addresses
 from support import registry_hosts
 from support.etcd_members import address
-from support.registry_hosts import Hosts, until
+from support.registry_hosts import Hosts
+from support.waiting import until
 
 HOSTS = {"h1": "192.0.2.1", "h2": "192.0.2.2"}
 

@@ -29,7 +29,8 @@ from lucos.sites.exchange import learn
 from lucos.sites.survival import site_rows
 from lucos.sites.tls_link import TlsLink
 from support.cells import cells, in_loop
-from support.registry_hosts import Hosts, until
+from support.registry_hosts import Hosts
+from support.waiting import until
 
 
 def test_an_entry_follows_from_the_known_key_and_never_goes_back(tmp_path):

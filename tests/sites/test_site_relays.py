@@ -13,6 +13,7 @@ from lucos.sites import tls_link
 from lucos.sites.health import examine_sites
 from lucos.sites.reachability import examine_relays
 from support.cells import cells, in_loop
+from support.waiting import until
 
 
 @pytest.fixture(autouse=True)
@@ -23,11 +24,6 @@ def no_wait_for_lost_sites(monkeypatch):
 async def echo(_peer, stream):
     while data := await stream.read():
         await stream.write(data)
-
-
-async def until(holds):
-    while not holds():
-        await asyncio.sleep(0.01)
 
 
 async def add_shops(net):

@@ -195,10 +195,3 @@ class Host:
         assert isinstance(reply, RegistryReply)
         assert not reply.error, reply.error
         return reply
-
-
-async def until(holds: Callable[[], bool], what: str) -> None:
-    """Wait until it holds; what the product does by itself takes some seconds."""
-    async with asyncio.timeout(TIMEOUT_S):
-        while not holds():
-            await asyncio.sleep(0.05)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -16,6 +15,7 @@ from lucos.actors import Actor, Message, World
 from lucos.actors.real import GrpcTransport, RealRuntime, SealedDatagrams, Secrets, TransportLimits, Tunnel
 from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.model import Event
+from support.waiting import holds_within
 
 LOCALHOST = "127.0.0.1"
 KEY = b"k" * 32
@@ -42,15 +42,6 @@ def secrets_of(directory: Path, node: str) -> Secrets:
         issue_certificate(directory, node, [LOCALHOST])
     names = ("ca.pem", f"{node}.pem", f"{node}.key")
     return Secrets(*((directory / name).read_bytes() for name in names))
-
-
-async def until(holds: Callable[[], bool], timeout_s: float = 120.0) -> bool:
-    deadline_s = time.monotonic() + timeout_s
-    while not holds():
-        if time.monotonic() >= deadline_s:
-            return False
-        await asyncio.sleep(0.01)
-    return True
 
 
 class Mouth(Actor):
@@ -243,7 +234,7 @@ class RealDriver:
         return self._nodes[node].got
 
     async def until(self, holds: Callable[[], bool], timeout_s: float = 120.0) -> bool:
-        return await until(holds, timeout_s)
+        return await holds_within(holds, timeout_s)
 
     async def close(self) -> None:
         for node in self._nodes.values():

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from real_nodes import KEY, LOCALHOST, NumberedDatagram, RealNode, secrets_of, until
+from real_nodes import KEY, LOCALHOST, NumberedDatagram, RealNode, secrets_of
 
 from lucos.actors import Datagram, Message, Reminder, WireError, decode_frame, encode_frame
 from lucos.actors.message import Stamp, decode_datagram
@@ -25,6 +25,7 @@ from lucos.actors.real.stamps import (
     begin_session,
 )
 from lucos.model import Kill
+from support.waiting import holds_within
 
 MAY_COME = {
     "Knock",
@@ -88,7 +89,7 @@ def test_the_key_alone_moves_no_vm_and_what_was_recorded_is_of_no_use(tmp_path: 
             ):
                 stranger.sendto(sent, (LOCALHOST, b.datagram_port))
         try:
-            assert await until(lambda: ("c/mouth", NumberedDatagram(2)) in b.got)
+            assert await holds_within(lambda: ("c/mouth", NumberedDatagram(2)) in b.got)
             assert orders == []
             assert [sender for sender, _ in b.got] == ["a/mouth", "c/mouth"]
             assert b.datagrams.dropped == {"not ours": 2, "false name": 1, REPEATED: 1, UNSTAMPED: 1}

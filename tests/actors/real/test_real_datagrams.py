@@ -12,12 +12,13 @@ from hashlib import blake2s
 
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from real_nodes import KEY, LOCALHOST, NumberedDatagram, until
+from real_nodes import KEY, LOCALHOST, NumberedDatagram
 
 from lucos.actors import Datagram, Message, WireError
 from lucos.actors.real import SealedDatagrams, datagrams
 from lucos.actors.real.datagrams import Keyring
 from lucos.common.errors import InputError, Refused
+from support.waiting import holds_within
 
 OTHER_KEY = b"o" * 32
 
@@ -51,9 +52,9 @@ def test_only_holders_of_a_key_are_heard() -> None:
     async def main() -> None:
         async with End("a", OTHER_KEY) as stranger, End("a", KEY) as member, End("b", KEY) as b:
             stranger.send(b, "b/membership", NumberedDatagram(1))
-            assert await until(lambda: b.datagrams.dropped["not ours"] == 1, 5.0)
+            assert await holds_within(lambda: b.datagrams.dropped["not ours"] == 1, 5.0)
             member.send(b, "b/membership", NumberedDatagram(2))
-            assert await until(lambda: bool(b.got), 5.0)
+            assert await holds_within(lambda: bool(b.got), 5.0)
             assert b.got == [("b/membership", "a/membership", NumberedDatagram(2))]
 
     asyncio.run(main())
@@ -63,9 +64,9 @@ def test_keys_are_replaced_one_host_at_a_time() -> None:
     async def main() -> None:
         async with End("a", KEY, OTHER_KEY) as old_first, End("b", OTHER_KEY, KEY) as new_first:
             old_first.send(new_first, "b/membership", NumberedDatagram(1))
-            assert await until(lambda: len(new_first.got) == 1, 5.0)
+            assert await holds_within(lambda: len(new_first.got) == 1, 5.0)
             new_first.send(old_first, "a/membership", NumberedDatagram(2))
-            assert await until(lambda: len(old_first.got) == 1, 5.0)
+            assert await holds_within(lambda: len(old_first.got) == 1, 5.0)
 
     asyncio.run(main())
 
@@ -74,9 +75,9 @@ def test_what_is_not_for_this_node_is_dropped_unless_the_name_was_unknown() -> N
     async def main() -> None:
         async with End("a", KEY) as a, End("b", KEY) as b:
             a.send(b, "c/membership", NumberedDatagram(1))
-            assert await until(lambda: b.datagrams.dropped["for another node"] == 1, 5.0)
+            assert await holds_within(lambda: b.datagrams.dropped["for another node"] == 1, 5.0)
             a.datagrams.send(f"@{LOCALHOST}:{b.where[1]}/membership", "a/membership", NumberedDatagram(2))
-            assert await until(lambda: bool(b.got), 5.0)
+            assert await holds_within(lambda: bool(b.got), 5.0)
             assert [message for _, _, message in b.got] == [NumberedDatagram(2)]
 
     asyncio.run(main())
@@ -90,9 +91,9 @@ def test_garbage_is_counted_and_harmless() -> None:
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as raw:
                 for piece in pieces:
                     raw.sendto(piece, b.where)
-            assert await until(lambda: b.datagrams.dropped["not ours"] == len(pieces), 5.0)
+            assert await holds_within(lambda: b.datagrams.dropped["not ours"] == len(pieces), 5.0)
             a.send(b, "b/membership", NumberedDatagram(1))
-            assert await until(lambda: bool(b.got), 5.0)
+            assert await holds_within(lambda: bool(b.got), 5.0)
 
     asyncio.run(main())
 
@@ -105,7 +106,7 @@ def test_what_cannot_be_sent_is_counted() -> None:
             a.datagrams.send("@bad/membership", "a/membership", NumberedDatagram(1))
             assert a.datagrams.dropped == {"too large": 1, "unknown peer": 2}
             a.send(b, "b/membership", Long("x" * 1100))
-            assert await until(lambda: bool(b.got), 5.0)
+            assert await holds_within(lambda: bool(b.got), 5.0)
 
     asyncio.run(main())
 
@@ -119,7 +120,7 @@ def test_a_peer_that_is_gone_does_not_stop_the_others() -> None:
                 a.send(c, "c/membership", NumberedDatagram(number))
                 # A refusal by ICMP is reported by a later call on the socket.
                 a.send(b, "b/membership", NumberedDatagram(number))
-            assert await until(lambda: len(b.got) >= 2, 5.0)
+            assert await holds_within(lambda: len(b.got) >= 2, 5.0)
 
     asyncio.run(main())
 

@@ -14,12 +14,13 @@ from typing import Any
 
 import pytest
 from conformance_transport import SCENARIOS, Numbered, Scenario
-from real_nodes import LIMITS, LOCALHOST, RealDriver, RealNode, secrets_of, until
+from real_nodes import LIMITS, LOCALHOST, RealDriver, RealNode, secrets_of
 
 from lucos.actors import encode_frame
 from lucos.actors.real import GrpcTransport, Secrets, TransportLimits, Tunnel
 from lucos.actors.real.link import FRAMES, SERVICE, Dialler
 from lucos.common.errors import InputError, Refused, UnknownObject, Unreachable
+from support.waiting import holds_within
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda s: s.__name__)
@@ -81,9 +82,9 @@ def test_a_peer_of_another_authority_is_rejected_and_the_reason_logged(
     async def main() -> None:
         async with Pair(tmp_path, secrets_b=rogue) as pair:
             pair.b.send("a/inbox", Numbered(1))
-            assert await until(lambda: "lucos.b" in {r.name for r in caplog.records})
+            assert await holds_within(lambda: "lucos.b" in {r.name for r in caplog.records})
             pair.a.send("b/inbox", Numbered(2))
-            assert await until(lambda: "lucos.a" in {r.name for r in caplog.records})
+            assert await holds_within(lambda: "lucos.a" in {r.name for r in caplog.records})
             assert pair.a.got == []
             assert pair.b.got == []
 
@@ -100,8 +101,8 @@ def test_a_peer_with_anothers_name_is_rejected_and_the_reason_logged(
         # Holds b's certificate and says it is c.
         async with Pair(tmp_path, name_b="c") as pair:
             pair.b.send("a/inbox", Numbered(1))
-            assert await until(lambda: pair.a.transport.statistics["b"].dropped["false name"] > 0)
-            assert await until(lambda: any(r.name == "lucos.c" for r in caplog.records))
+            assert await holds_within(lambda: pair.a.transport.statistics["b"].dropped["false name"] > 0)
+            assert await holds_within(lambda: any(r.name == "lucos.c" for r in caplog.records))
             assert pair.a.got == []
 
     asyncio.run(main())
@@ -117,7 +118,7 @@ def test_a_peer_at_anothers_address_is_not_spoken_to(
         async with Pair(tmp_path) as pair:
             pair.where["c"] = pair.where["b"]
             pair.a.send("c/inbox", Numbered(1))
-            assert await until(lambda: bool(caplog.records))
+            assert await holds_within(lambda: bool(caplog.records))
             assert pair.b.got == []
 
     asyncio.run(main())
@@ -137,11 +138,11 @@ def test_what_is_left_of_an_older_stream_is_not_mixed_with_the_newer(tmp_path: P
                 assert channel is not None
                 calls.append(channel.stream_stream(f"/{SERVICE}/{FRAMES}")())
                 await calls[-1].write(frame(number))
-                assert await until(lambda: len(pair.b.got) == number + 1)  # noqa: B023
+                assert await holds_within(lambda: len(pair.b.got) == number + 1)  # noqa: B023
             await calls[0].write(frame(2))
-            assert await until(calls[0].done)
+            assert await holds_within(calls[0].done)
             await calls[1].write(frame(3))
-            assert await until(lambda: len(pair.b.got) == 3)
+            assert await holds_within(lambda: len(pair.b.got) == 3)
             assert [m for _, m in pair.b.got] == [Numbered(0), Numbered(1), Numbered(3)]
             for channel in channels:
                 assert channel is not None
@@ -160,7 +161,7 @@ def test_messages_wait_for_a_peer_only_so_long_and_so_many(tmp_path: Path) -> No
                 pair.a.send("b/inbox", Numbered(number))
             dropped = pair.a.transport.statistics["b"].dropped
             assert dropped["queue full"] == 3
-            assert await until(lambda: dropped["too old"] == 5)
+            assert await holds_within(lambda: dropped["too old"] == 5)
 
     asyncio.run(main())
 
@@ -177,10 +178,10 @@ def test_a_message_sent_while_the_peer_is_down_arrives_when_it_comes_up(tmp_path
             pair.where["late"] = f"{LOCALHOST}:{port}"
             for number in range(3):
                 pair.a.send("late/inbox", Numbered(number))
-            assert await until(lambda: pair.a.transport.statistics["late"].messages_sent == 0, 0.3)
+            assert await holds_within(lambda: pair.a.transport.statistics["late"].messages_sent == 0, 0.3)
             await late.start(port)
             try:
-                assert await until(lambda: len(late.got) == 3)
+                assert await holds_within(lambda: len(late.got) == 3)
                 assert late.got == [("a/mouth", Numbered(n)) for n in range(3)]
             finally:
                 await late.close()
@@ -197,13 +198,13 @@ def test_a_cut_is_noticed_and_new_messages_do_not_go_into_the_void(
             await driver.start("a")
             await driver.start("b")
             driver.send("a", "b/inbox", Numbered(1))
-            assert await until(lambda: bool(driver.inbox("b")))
+            assert await holds_within(lambda: bool(driver.inbox("b")))
             await driver.cut("a", "b")
-            assert await until(lambda: "connection to b failed" in caplog.text)
+            assert await holds_within(lambda: "connection to b failed" in caplog.text)
             driver.send("a", "b/inbox", Numbered(2))
-            assert not await until(lambda: len(driver.inbox("b")) > 1, 0.1)
+            assert not await holds_within(lambda: len(driver.inbox("b")) > 1, 0.1)
             await driver.heal()
-            assert await until(lambda: len(driver.inbox("b")) == 2)
+            assert await holds_within(lambda: len(driver.inbox("b")) == 2)
         finally:
             await driver.close()
 
@@ -215,8 +216,8 @@ def test_an_idle_connection_is_closed_and_opened_again(tmp_path: Path) -> None:
         async with Pair(tmp_path, limits=replace(LIMITS, idle_max_s=0.1)) as pair:
             for number in range(3):
                 pair.a.send("b/inbox", Numbered(number))
-                assert await until(lambda: len(pair.b.got) == number + 1)  # noqa: B023
-                assert await until(lambda: pair.a.transport.connected == [])
+                assert await holds_within(lambda: len(pair.b.got) == number + 1)  # noqa: B023
+                assert await holds_within(lambda: pair.a.transport.connected == [])
             sent = pair.a.transport.statistics["b"]
             received = pair.b.transport.statistics["a"]
             assert sent.messages_sent == received.messages_received == 3
@@ -232,7 +233,7 @@ def test_a_message_beyond_the_limit_is_dropped_and_logged(
         async with Pair(tmp_path) as pair:
             pair.a.send("b/inbox", Numbered(1, bytes(5 * 1024 * 1024)))
             pair.a.send("b/inbox", Numbered(2))
-            assert await until(lambda: bool(pair.b.got))
+            assert await holds_within(lambda: bool(pair.b.got))
             assert pair.b.got == [("a/mouth", Numbered(2))]
             assert pair.a.transport.statistics["b"].dropped["too large"] == 1
 
@@ -266,8 +267,8 @@ def test_a_peer_that_is_not_known_is_looked_for(tmp_path: Path) -> None:
             await a.start()
             a.send("b/inbox", Numbered(1))
             a.send("nobody/inbox", Numbered(2))
-            assert await until(lambda: [m for _, m in pair.b.got] == [Numbered(1)])
-            assert await until(lambda: a.transport.statistics["nobody"].dropped["unknown peer"] == 1)
+            assert await holds_within(lambda: [m for _, m in pair.b.got] == [Numbered(1)])
+            assert await holds_within(lambda: a.transport.statistics["nobody"].dropped["unknown peer"] == 1)
             assert looked_for == ["b", "nobody"]
             await a.close()
 
@@ -396,7 +397,7 @@ def test_a_peer_with_a_certificate_that_does_not_count_is_told_why(
                 pair.a.send("b/inbox", Numbered(1))
                 return "a was removed" in caplog.text
 
-            assert await until(told)
+            assert await holds_within(told)
             assert "a was removed" in pair.a.objections
             assert pair.b.got == []
         assert shown[0] == secrets_of(tmp_path / "pki", "a").certificate

@@ -27,7 +27,8 @@ from lucos.common.errors import Refused
 from lucos.control.config import RegistryConfig
 from lucos.monitoring.doctor.probes import RedundancyProbe
 from support.etcd_members import address
-from support.registry_hosts import Host, Hosts, until
+from support.registry_hosts import Host, Hosts
+from support.waiting import until
 
 
 def tell(folder: Path, story: Callable[[Hosts], Awaitable[None]]) -> None:

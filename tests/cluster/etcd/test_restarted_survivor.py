@@ -13,7 +13,8 @@ from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.database import read_database
 from lucos.actors.real.etcd.registry import RECORD
 from lucos.cluster.etcd import member, recovery
-from support.registry_hosts import Hosts, until
+from support.registry_hosts import Hosts
+from support.waiting import until
 
 
 @pytest.mark.slow

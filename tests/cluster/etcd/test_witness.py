@@ -22,7 +22,8 @@ from lucos.common.errors import Refused, Unreachable
 from lucos.control.roster import named
 from lucos.control.supervisor import ControllerSupervisor
 from lucos.overlay.members import WITNESS_TAG
-from support.registry_hosts import Hosts, until
+from support.registry_hosts import Hosts
+from support.waiting import until
 
 pytestmark = pytest.mark.slow
 

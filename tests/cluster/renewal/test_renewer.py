@@ -31,7 +31,8 @@ from lucos.common.errors import Unreachable
 from lucos.control.roster import Roster, named
 from lucos.control.supervisor import ControllerSupervisor
 from lucos.lab.processes import PATIENCE_S
-from support.registry_hosts import Host, Hosts, until
+from support.registry_hosts import Host, Hosts
+from support.waiting import until
 
 
 async def renewing(host: Any, stack: AsyncExitStack, events: list[str]) -> Renewer:

@@ -22,6 +22,7 @@ from lucos.model import VmSpec, VmState
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.storage import protocol
 from support.virtual_time import in_virtual_time
+from support.waiting import until
 
 VM = "ve.a"
 LATE = {"libvirt 9": libvirt.VIR_ERR_AGENT_UNRESPONSIVE, "libvirt 11": 112}
@@ -106,11 +107,6 @@ def play(guest: Guest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Play:
 
 async def note_of(start: Callable[[], Checkpoints]) -> str:
     return (await start().take(Checkpoint(1, VM))).note
-
-
-async def until(condition: Callable[[], object]) -> None:
-    while not condition():
-        await asyncio.sleep(0.001)
 
 
 def test_a_slow_freeze_is_awaited(guest: Guest, play: Play) -> None:
