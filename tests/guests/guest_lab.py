@@ -8,6 +8,7 @@ import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
+from uuid import UUID
 
 from lucos.api import requests
 from lucos.api.answers import GuestRan
@@ -100,6 +101,12 @@ class GuestLab:
         )
         return "".join(log.read_text(errors="replace") for log in logs if log.exists())
 
-    def virsh(self, command: str, *words: str) -> str:
-        uri = libvirt_uri(read_record(self.name).host(self.host))
-        return run(["virsh", "-q", "-c", uri, command, f"{self.ve}.web", *words])
+    def virsh(self, command: str, *words: str, vm: str = "") -> str:
+        vm = vm or f"{self.ve}.web"
+        host = Client(self.environment["LUC_SOCKET"]).call(requests.Info(vm)).row.node
+        uri = libvirt_uri(read_record(self.name).host(host))
+        return run(["virsh", "-q", "-c", uri, command, vm, *words])
+
+    def generation_id(self, vm: str = "") -> UUID:
+        """From QEMU, as `luc info` shows it only after the host's next sample."""
+        return UUID(self.virsh("qemu-monitor-command", "--hmp", "info vm-generation-id", vm=vm).strip())

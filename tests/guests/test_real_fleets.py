@@ -39,8 +39,7 @@ def check_all_differ(lab: GuestLab, line: str, count: int) -> None:
 def test_mini_guests(lab: GuestLab, mini: Path, start: str) -> None:
     assert "failed" not in lab.luc("deploy", describe(lab, mini, "count = 3", f'start = "{start}"'))
     check_all_differ(lab, IDENTITY, 3)
-    specs = [json.loads(lab.luc("info", f"{lab.ve}.w{n}", "-o", "json"))["spec"] for n in (1, 2, 3)]
-    assert len({spec["generation_id"] for spec in specs}) == 3
+    assert len({lab.generation_id(f"{lab.ve}.w{n}") for n in (1, 2, 3)}) == 3
     assert ("w1" in lab.luc("exec", "w3", "cat /sys/class/dmi/id/product_serial")) == (start == "clone")
     lab.luc("exec", lab.ve, "hostname >/disk/me; sync; for n in 1 2 3; do ping -c 1 w$n || exit; done")
     before = lab.luc("exec", "w3", f"{LASTING}; cat /disk/me")

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import subprocess
 from pathlib import Path
-from uuid import UUID
 
 import pytest
 from debian_disk import quick_disks
@@ -45,35 +43,32 @@ long start(void *image, Method **system) {
 """
 
 
-def generation_id(lab: GuestLab) -> str:
-    return lab.virsh("qemu-monitor-command", "--hmp", "info vm-generation-id").strip()
-
-
 def test_the_kernel_sees_a_new_generation_only_after_a_restore(lab: GuestLab) -> None:
     lab.run(image=lab.image(quick_disks() / "bios"), memory_mib=256)
     assert "(supports S0 S5)" in lab.sh("head -c 1 /dev/random >/dev/null; dmesg | grep supports")
-    first = generation_id(lab)
+    first = lab.generation_id()
     lab.move()
     lab.luc("suspend", lab.ve)
     lab.luc("resume", lab.ve)
     lab.elsewhere("suspend", "resume")
-    assert (lab.sh(FORKS), generation_id(lab)) == ("0", first)
+    assert (lab.sh(FORKS), lab.generation_id()) == ("0", first)
 
     lab.luc("checkpoint", lab.ve, "--memory")
     lab.luc("restore", "-y", lab.ve)
     wait_until(lambda: lab.sh(FORKS) == "1", 60.0, "the kernel's notice", poll_s=1.0)
-    assert (second := generation_id(lab)) != first
+    assert (second := lab.generation_id()) != first
     lab.elsewhere("stop", "start")
-    assert generation_id(lab) == second
+    assert lab.generation_id() == second
 
 
 def test_each_clone_has_its_own_generation(lab: GuestLab, mini: Path) -> None:
     lab.run(image="mini")
     lab.sh("true")
+    original = lab.generation_id()
     lab.luc("clone", lab.ve, copy := f"{lab.ve}-copy")
-    spec = json.loads(lab.luc("info", f"{copy}.{copy}", "-o", "json"))["spec"]
+    cloned = lab.generation_id(f"{copy}.{copy}")
     lab.luc("rm", "-y", copy)
-    assert UUID(spec["generation_id"]) != UUID(generation_id(lab))
+    assert cloned != original
 
 
 def test_the_agent_reboots_and_stops_a_guest_that_ignores_its_button(lab: GuestLab) -> None:
