@@ -7,6 +7,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
+from math import inf
 from pathlib import Path
 from random import Random
 from unittest.mock import AsyncMock
@@ -42,6 +43,7 @@ from lucos.simulator.platform import HostPlan, Platform, SitePlan
 from lucos.sites.cargo import steps
 from lucos.sites.cargo.channel import Channel
 from lucos.sites.spans import coordinator
+from lucos.storage.workers import owners
 from lucos.volumes.records import STORE_S, VOLUMES
 from support.storage.cluster import PORT, Cluster, Host, Tick
 
@@ -61,6 +63,8 @@ class Shipped:
         self.data, self.states = bytearray(self.random.randbytes(SIZE_BYTES)), []
         self.on_pieces = lambda request: request
         primary.PATIENCE_S = PATIENCE_S
+        # These stories use stopped disks, which drop their clients when they leave an idle worker.
+        owners.IDLE_S = inf
 
     def run(self) -> None:
         for site, cluster in self.clusters.items():

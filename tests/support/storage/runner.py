@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import pickle
+import shlex
 import subprocess
 import sys
 import traceback
@@ -33,7 +34,8 @@ def history_runner() -> Iterator[Callable[..., Counter[str]]]:
         process.stdin.flush()
         failure, counts = pickle.load(process.stdout)
         if failure:
-            raise AssertionError(failure)
+            test = os.environ["PYTEST_CURRENT_TEST"].rpartition(" ")[0]
+            raise AssertionError(f"{failure}\nreplay: pytest {shlex.quote(test)} --history-seed {seed} -s")
         return counts
 
     unshare = ["unshare", "--mount", "--pid", "--kill-child", *(["--map-root-user"] if os.getuid() else [])]
@@ -61,8 +63,7 @@ def _run(folder: Path, seed: int, changes: Sequence[Change], kind: type) -> tupl
         history.run()
     except Exception as error:
         traceback.print_exc()
-        replay = f"replay: pytest tests/invariants/test_storage_histories.py --history-seed {seed} -s"
-        return "\n".join((f"seed {seed}: {error}", *history.steps, replay)), history.counts
+        return "\n".join((f"seed {seed}: {error}", *history.steps)), history.counts
     return "", history.counts
 
 
