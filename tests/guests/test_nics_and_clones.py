@@ -8,7 +8,9 @@ from copy import copy
 
 import pytest
 from debian_disk import lean_disk
-from guest_lab import GuestLab
+from guest_lab import BOOT_S, GuestLab
+
+from lucos.lab.processes import wait_until
 
 pytestmark = pytest.mark.lab
 
@@ -66,6 +68,7 @@ def test_a_vm_with_changed_nics_migrates_resumes_and_becomes_a_template(lab: Gue
     lab.run(main, image="mini", memory_mib=128, cpu=2, clock="local")
     first = macs(lab)
     edit(lab, main, main + NIC.format(2) + "[[vm.card]]\n[network]\n")
+    wait_until(lambda: len(macs(lab)) > 3, BOOT_S, "the guest's probe of its new NICs", poll_s=1.0)
     added = macs(lab) - first
     assert len(added) == 3
     edit(lab, main, "")
