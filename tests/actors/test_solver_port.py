@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 import msgspec
 import pytest
@@ -22,8 +23,10 @@ from lucos.placement.cluster import Cluster, Node, Vm
 from lucos.placement.problem import Budget, Problem, Status
 from lucos.placement.worker import NICENESS, Reply, Request, frame
 from lucos.simulator import SimulatedCluster
+from support import waiting
 from support.asking import Client
-from support.waiting import until
+
+until = partial(waiting.until, timeout_s=30.0)
 
 WORK = Budget(work=0.5)
 # Workers that misbehave: they read a frame, or not, and never answer it.

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+TIMEOUT_S = 120.0
 
-async def holds_within(condition: Callable[[], object], timeout_s: float = 120.0) -> bool:
+
+async def holds_within(condition: Callable[[], object], timeout_s: float = TIMEOUT_S) -> bool:
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + timeout_s
     while not condition():
@@ -16,6 +18,8 @@ async def holds_within(condition: Callable[[], object], timeout_s: float = 120.0
     return True
 
 
-async def until(condition: Callable[[], object], what: str = "the condition") -> None:
-    if not await holds_within(condition):
+async def until(
+    condition: Callable[[], object], what: str = "the condition", timeout_s: float = TIMEOUT_S
+) -> None:
+    if not await holds_within(condition, timeout_s):
         raise TimeoutError(f"waited in vain for: {what}")
