@@ -77,9 +77,12 @@ class GuestLab:
         assert ran.code == 0, ran
         return ran.out.strip()
 
+    def host_of(self, vm: str) -> str:
+        return Client(self.environment["LUC_SOCKET"]).call(requests.Info(vm)).row.node
+
     @property
     def host(self) -> str:
-        return Client(self.environment["LUC_SOCKET"]).call(requests.Ps(self.ve))[0].node
+        return self.host_of(f"{self.ve}.web")
 
     def move(self) -> None:
         self.luc("migrate", f"{self.ve}.web", "h2" if self.host == "h1" else "h1")
@@ -103,8 +106,7 @@ class GuestLab:
 
     def virsh(self, command: str, *words: str, vm: str = "") -> str:
         vm = vm or f"{self.ve}.web"
-        host = Client(self.environment["LUC_SOCKET"]).call(requests.Info(vm)).row.node
-        uri = libvirt_uri(read_record(self.name).host(host))
+        uri = libvirt_uri(read_record(self.name).host(self.host_of(vm)))
         return run(["virsh", "-q", "-c", uri, command, vm, *words])
 
     def generation_id(self, vm: str = "") -> UUID:
