@@ -66,6 +66,11 @@ def test_data_disks_go_back_and_wake_with_their_vm(three: GuestLab) -> None:
 
 
 def test_a_killed_host_costs_a_replicated_vm_nothing(three: GuestLab) -> None:
+    def nothing_to_lose() -> bool:
+        """A migration and a failover each leave the VM degraded for a while."""
+        names = "web", f"{three.name}-data"
+        return all("nothing that its guest has flushed" in three.luc("info", name) for name in names)
+
     write(three, "one")
     replicate(three)
     write(three, "two")
@@ -73,8 +78,7 @@ def test_a_killed_host_costs_a_replicated_vm_nothing(three: GuestLab) -> None:
     assert words(three) == ["two", "two"]
     for word in ("three", "four"):
         write(three, word)
-        for name in ("web", f"{three.name}-data"):
-            assert "nothing that its guest has flushed" in three.luc("info", name)
+        wait_until(nothing_to_lose, BOOT_S, "replicas in sync", poll_s=0.5)
         host = three.host
         lab_kill(three.name, host)
         assert words(three) == [word, word]
