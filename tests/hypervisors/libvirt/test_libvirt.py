@@ -30,6 +30,7 @@ from lucos.images.stores import FileStore
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.model import Boot, DataDisk, Kill, Migrate, Resume, Shutdown, Suspend, VmSpec, VmState, shared
 from lucos.storage import protocol
+from support.waiting import until
 
 pytestmark = pytest.mark.lab
 
@@ -123,9 +124,7 @@ class LibvirtDriver:
 
     async def console_shows(self, condition: Callable[[], bool], what: str) -> None:
         """A file tells nobody that it grew, so this one polls."""
-        async with asyncio.timeout(_DEADLINE_S):
-            while not condition():
-                await asyncio.sleep(0.05)
+        await until(condition, what, _DEADLINE_S)
 
     async def guest_up(self) -> None:
         await self.console_shows(lambda: "lucos-guest up" in self.console(), "the guest to come up")
