@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from guest_lab import BOOT_S, GuestLab
 
+from lucos.api import Client, requests
 from lucos.lab.host import guest_pids
 from lucos.lab.processes import wait_until
 from lucos.lab.record import read_record
@@ -20,11 +21,18 @@ BOOT_ID = "cat /proc/sys/kernel/random/boot_id"
 
 
 @pytest.fixture
-def huge_pages() -> Iterator[None]:
+def huge_pages(two_hosts: GuestLab) -> Iterator[None]:
+    def hosts_have_sampled() -> bool:
+        hosts = Client(two_hosts.environment["LUC_SOCKET"]).call(requests.Nodes())
+        return all(host.memory_others_mib >= 2 * (before + 128) for host in hosts)
+
     before = int((POOL / "nr_hugepages").read_text())
-    (POOL / "nr_hugepages").write_text(str(before + 128))
-    yield
-    (POOL / "nr_hugepages").write_text(str(before))
+    try:
+        (POOL / "nr_hugepages").write_text(str(before + 128))
+        wait_until(hosts_have_sampled, BOOT_S, "the huge pages on both hosts")
+        yield
+    finally:
+        (POOL / "nr_hugepages").write_text(str(before))
 
 
 def vcpu_affinity(lab: GuestLab, ve: str) -> set[int]:
