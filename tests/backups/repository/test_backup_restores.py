@@ -5,12 +5,13 @@ from __future__ import annotations
 import shutil
 import socket
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from threading import Event, Thread
 
 import pytest
 
+from lucos.api import requests
 from lucos.common.errors import AlreadyExists, Refused, UnknownObject
 from lucos.disks.guest.nvram import Nvram
 from lucos.disks.mirrors import Mirror
@@ -27,6 +28,8 @@ from lucos.storage.backups.images import is_same, restore_disk, sources
 from lucos.storage.backups.known_targets import KnownTargets
 from lucos.storage.backups.restores import Restore, restores_in, with_restores
 from lucos.storage.daemon import ServiceSettings, serve
+from lucos.storage.image_operations import ImageOperations
+from lucos.storage.library import Library
 from lucos.storage.repository import Damaged, Target, new_key
 from lucos.storage.repository.packs import Packs
 from support.images.backups import BRANCH, CHUNK, Site, content, flip, noise
@@ -213,6 +216,31 @@ def test_data_follows_for_a_clone_and_not_for_nobody(site: Site, luc: Luc) -> No
     Follower(blobs, restore, luc.targets).run()
     collect(blobs)
     assert content(luc.open("clone")) == content(disk)
+
+
+@pytest.mark.parametrize("cloned", [False, True], ids=["given up", "needed by a clone"])
+def test_a_failed_restore_beside_a_lost_chunk_of_another_image(site: Site, luc: Luc, cloned: bool) -> None:
+    restore, blobs = luc.restore(site, site.back_up(site.write("monday", SPREAD)).id), luc.host()
+    catalogue = Catalogue(blobs)
+    with blobs.protecting():
+        catalogue.add("other", other := blobs.create(CHUNK, chunk_bytes=CHUNK, chunks=[(0, noise("other"))]))
+        if cloned:
+            catalogue.add("clone", blobs.clone(restore.blob))
+    for provider in blobs.providers.all:
+        provider.store.delete([blobs.open(other).refs(0, 1)[0].key])
+    flip(site.packs()[0], -1)
+    with pytest.raises(Damaged):
+        Follower(blobs, restore, luc.targets).run()
+
+    operations, events = ImageOperations(Library(site.folder, blobs), "root"), []
+    operations.emit = events.append
+    assert {"copy@1", "other@1"} <= {*operations.answer(requests.VerifyImages()).damaged}
+    assert any(event.text.startswith("copy is not fully restored") for event in events)
+
+    catalogue.remove("copy")
+    with pytest.raises(Damaged) if cloned else nullcontext():
+        Follower(blobs, restore, luc.targets).run()
+    assert len(restores_in(blobs)) == cloned
 
 
 @contextmanager

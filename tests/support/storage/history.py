@@ -284,8 +284,6 @@ class StorageHistory:
                 self._note("commit over a damaged base", name)
                 guest.host.ask(protocol.Save(guest.disk, name, name))
         self.wait()
-        # A restore delays repairs, and its retry is on the real clock.
-        wait_until(lambda: not self.hosts[0].ask(protocol.Restores()), 120.0, "the end of given-up restores")
         self.wait()
         self._check()
         for name, guest in self.guests.items():
@@ -293,6 +291,8 @@ class StorageHistory:
         wanted = [name for name in self.volumes if name not in self.guests or self.guests[name].replicated]
         degraded = [name for name in wanted if name not in self.safe]
         assert not degraded, f"still degraded after all faults have ended: {degraded}"
+        # The retry of a restore is on the real clock.
+        wait_until(lambda: not self.hosts[0].ask(protocol.Restores()), 120.0, "the end of given-up restores")
 
     # --- Guests ---------------------------------------------------------------------------------------
 

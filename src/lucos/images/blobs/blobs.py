@@ -158,7 +158,7 @@ class Blobs:
         )
 
     def awaits_restore(self) -> bool:
-        """Whether a restore is copying data into the store."""
+        """Whether a restore is copying data into the store. A failed one does not count."""
         pending = self.versions.pending
         return pending.fills_store() if pending else bool(self.records.keys(RESTORES))
 

@@ -41,6 +41,8 @@ SPACE_CHECK_BYTES = 256 << 20
 """Bytes stored between two checks of the free space."""
 CHECK_PAUSE_FACTOR = 20
 """The pause between checks whether the data is still needed, as a multiple of a check's duration."""
+MISSING_MAX = 65_536
+"""If the store lacks more chunks, the data counts as needed without a search of the backup."""
 
 log = logging.getLogger("lucos.images")
 
@@ -237,7 +239,7 @@ class Follower:
         self._poll_s = began_s + CHECK_PAUSE_FACTOR * (time.monotonic() - began_s)
 
     def _is_needed(self) -> bool:
-        """Whether any live version lacks a chunk, or somebody may be making one that does."""
+        """Whether a live version lacks a chunk of the backup, or somebody may be making one that does."""
         blobs = self._blobs
         writers = _writers(blobs)
         self._writers = writers if self._writers is None else self._writers & writers
@@ -245,14 +247,22 @@ class Follower:
             return True
         reach = Traversal(blobs)
         keys = (ChunkRef.unpack(entry).key for entries in reach.walk(compare=True) for entry in entries)
+        missing: set[str] = set()
         try:
             while batch := {*islice(keys, ASKED_MAX)}:
-                if self._missing(batch):
+                missing |= self._missing(batch)
+                if len(missing) > MISSING_MAX:
                     return True
             branches = [key for key in reach.records if key.startswith(f"blobs/{self._restore.graft}/")]
-            return len(blobs.records.home.has(branches)) < len(branches)
-        except StoreFailed:
+            return len(blobs.records.home.has(branches)) < len(branches) or self._backup_has_any(missing)
+        except LucError:
             return True
+
+    def _backup_has_any(self, keys: set[str]) -> bool:
+        if not keys:
+            return False
+        with Repository.open(self._targets.find(self._restore.place)) as repository:
+            return any(ref_of(entry).key in keys for _, entry in repository.pages.chunks(self._restore.disk))
 
 
 def _writers(blobs: Blobs) -> set[str]:

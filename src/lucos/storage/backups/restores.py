@@ -52,6 +52,10 @@ class Following(msgspec.Struct, frozen=True):
     trashed: bool = False
     committed: bool = False
 
+    @property
+    def fills_store(self) -> bool:
+        return self.into == "store" or self.committed
+
 
 @ready
 class Restore(msgspec.Struct, frozen=True):
@@ -155,7 +159,7 @@ class _Pending:
         return self._any(read)
 
     def fills_store(self) -> bool:
-        return any(it.state.into == "store" or it.state.committed for it in restores_in(self._blobs))
+        return any(it.state.fills_store and not it.state.error for it in restores_in(self._blobs))
 
     def destination(self, version: Version) -> Destination:
         return restore.state.into if (restore := self._of(version)) else "store"
