@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from contextlib import suppress
 
@@ -42,8 +43,19 @@ def wait_redundant(servers):
     for host in ("h1", "h2"):
         client = servers.client(host)
         wait(lambda it=client, at=host: not it.call(requests.Releases(at))[0].needed, "three voters")
-    wait(lambda: (row := servers.ps()[VM]).state == "running" and not row.at_risk, "a replica in sync")
+    wait_for_replica(servers)
     wait_for_writes(servers)
+
+
+def wait_for_replica(servers):
+    """A VM without replication is never at risk, so that alone proves no replica."""
+
+    def in_sync():
+        disks, row = servers.client("h1").call(requests.Disks(volumes=True)), servers.ps()[VM]
+        replicated = any(re.fullmatch(r"replicated to \w+", it.safety) for it in disks if it.vm == VM)
+        return replicated and row.state == "running" and not row.at_risk
+
+    wait(in_sync, "a replica in sync")
 
 
 def wait_for_writes(servers):

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 from machines import NETWORK
 from test_strangers import line_to_join
-from witness import VE, VM, wait, wait_for_writes, wait_redundant
+from witness import VE, VM, wait, wait_for_replica, wait_for_writes, wait_redundant
 
 from lucos.api import requests
 from servers import figures
@@ -41,16 +41,6 @@ def wait_for_addresses(servers, names):
     wait(lambda: all(listed(name) == wanted for name in names), "the new addresses")
 
 
-def wait_for_replica(servers):
-    """A VM without replication is never at risk, so that alone proves no replica."""
-
-    def in_sync():
-        disks = servers.machines["h1"].sh("luc disk ls || true")
-        return "replicated to h" in disks and not servers.ps()[VM].at_risk
-
-    wait(in_sync, "a replica in sync")
-
-
 @contextmanager
 def losing_nothing(servers, what, hosts, reboots=False):
     observer, boots, began_s = servers.observer, servers.boots(), time.time()
@@ -68,11 +58,12 @@ def losing_nothing(servers, what, hosts, reboots=False):
 
 
 def join(servers, name, *options):
+    """For some seconds after a change of address, the earlier hosts' stores do not reach each other."""
+    h1 = servers.machines["h1"]
+    wait(lambda: "does not answer" not in h1.sh("luc doctor --all || true"), "the stores' reconnection")
     said = servers.luc(name, *line_to_join(servers), *options)
-    # For some seconds after a change of address, the earlier hosts' stores do not reach each other.
-    rest = re.sub(rf"the image store on (?!{name} )\w+ does not answer", "", said)
     assert not re.search(
-        r"does not answer|too old|registry +(warning|error) +(the registry|only one)", rest
+        r"does not answer|too old|registry +(warning|error) +(the registry|only one)", said
     ), said
 
 
