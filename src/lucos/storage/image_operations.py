@@ -42,7 +42,6 @@ from lucos.model.vm.template import version_note
 from lucos.model.vm.volume import may_be_volume, seal_of, sealed
 from lucos.storage.backups.known_targets import KnownTargets
 from lucos.storage.backups.recovery import Recovery
-from lucos.storage.backups.restores import restores_in
 from lucos.storage.library import Library, Source
 from lucos.storage.settings import TARGETS
 
@@ -365,10 +364,6 @@ class ImageOperations:
             found = verify(self.images.blobs, lambda done_bytes: report("verifying", done_bytes, 0))
         for store in found.away:
             self._warn(store, "did not answer, so its copies are not verified")
-        for state in (each.state for each in restores_in(self.images.blobs) if found.damages):
-            if state.fills_store and state.error:
-                text = f"is not fully restored, and its missing data counts as lost: {state.error}"
-                self._warn(state.ve or state.image, text)
         if request.repair and found.damages:
             blobs, targets = self.images.blobs, KnownTargets(self.images.state_dir / TARGETS)
             with closing(Recovery(blobs, targets)) as recovery:

@@ -5,13 +5,12 @@ from __future__ import annotations
 import shutil
 import socket
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from threading import Event, Thread
 
 import pytest
 
-from lucos.api import requests
 from lucos.common.errors import AlreadyExists, Refused, UnknownObject
 from lucos.disks.guest.nvram import Nvram
 from lucos.disks.mirrors import Mirror
@@ -28,8 +27,6 @@ from lucos.storage.backups.images import is_same, restore_disk, sources
 from lucos.storage.backups.known_targets import KnownTargets
 from lucos.storage.backups.restores import Restore, restores_in, with_restores
 from lucos.storage.daemon import ServiceSettings, serve
-from lucos.storage.image_operations import ImageOperations
-from lucos.storage.library import Library
 from lucos.storage.repository import Damaged, Target, new_key
 from lucos.storage.repository.packs import Packs
 from support.images.backups import BRANCH, CHUNK, Site, content, flip, noise
@@ -231,16 +228,35 @@ def test_a_failed_restore_beside_a_lost_chunk_of_another_image(site: Site, luc: 
     flip(site.packs()[0], -1)
     with pytest.raises(Damaged):
         Follower(blobs, restore, luc.targets).run()
-
-    operations, events = ImageOperations(Library(site.folder, blobs), "root"), []
-    operations.emit = events.append
-    assert {"copy@1", "other@1"} <= {*operations.answer(requests.VerifyImages()).damaged}
-    assert any(event.text.startswith("copy is not fully restored") for event in events)
-
+    assert blobs.awaits_restore()
+    assert not blobs.awaits_restore(failed=False)  # so it delays no repair
     catalogue.remove("copy")
     with pytest.raises(Damaged) if cloned else nullcontext():
         Follower(blobs, restore, luc.targets).run()
-    assert len(restores_in(blobs)) == cloned
+    if cloned:
+        assert restores_in(blobs)
+    else:
+        assert [damage.images for damage in verify(blobs).damages] == [("other@1",)]
+
+
+def test_a_restore_brings_a_clones_lost_tree_nodes_before_it_ends(
+    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    luc, disk = Luc(tmp_path, shared=True), site.write("monday", SPREAD)
+    restore = luc.restore(site, site.back_up(disk).id)
+    with ExitStack() as hosts:
+        hosts.callback(lambda: [each.close() for each in luc.opened])
+        blobs = luc.host()
+        with monkeypatch.context() as crash:  # all is copied, and the record stays
+            crash.setattr(blobs.records, "delete", lambda _: None)
+            Follower(blobs, restore, luc.targets).run()
+        with blobs.protecting():
+            Catalogue(blobs).add("clone", blobs.clone(restore.blob))
+        Catalogue(blobs).remove("copy")
+        for provider in blobs.providers.all:
+            provider.store.delete([blobs.versions.shelf.chunk(restore.graft, 1)])
+        Follower(luc.host(), restore, luc.targets).run()
+        assert content(luc.open("clone")) == content(disk)
 
 
 @contextmanager

@@ -261,7 +261,7 @@ class CopyCounter:
             return False
         if len(self._hosts) < SAFE_COPIES or storage_hosts.staying - storage_hosts.heard - storage_hosts.lost:
             return False
-        return any(self._short(self._versions())) and not self._blobs.awaits_restore()
+        return any(self._short(self._versions())) and not self._blobs.awaits_restore(failed=False)
 
     def _versions(self) -> list[Version]:
         return [version for blobs in self._images.values() for versions in blobs for version in versions]

@@ -157,10 +157,10 @@ class Blobs:
             version, self.versions.tree(version), self.providers, self.threads, self.versions.pending
         )
 
-    def awaits_restore(self) -> bool:
-        """Whether a restore is copying data into the store. A failed one does not count."""
+    def awaits_restore(self, *, failed: bool = True) -> bool:
+        """Whether a restore is copying data into the store. With `failed`, also one that awaits a retry."""
         pending = self.versions.pending
-        return pending.fills_store() if pending else bool(self.records.keys(RESTORES))
+        return pending.fills_store(failed=failed) if pending else bool(self.records.keys(RESTORES))
 
     def is_in_backup(self, version: Version) -> bool:
         """Whether a restore keeps the version's data out of the store."""

@@ -25,7 +25,7 @@ class Pending(Protocol):
     def read_into(self, index: int, ref: ChunkRef, buffer: memoryview) -> int | None:
         """Read chunk `index` of some version. Commits and clones leave a chunk at its index."""
 
-    def fills_store(self) -> bool: ...
+    def fills_store(self, *, failed: bool) -> bool: ...
 
     def destination(self, version: Version) -> Destination:
         """Where the data of a disk's base is being restored to. "store" also if it is there already."""

@@ -20,7 +20,7 @@ from lucos.common.errors import LucError, Refused, UnknownObject
 from lucos.images.blobs import Blobs, ChunkRef, Version
 from lucos.images.blobs.blobs import BATCH_BYTES, BATCHES
 from lucos.images.blobs.catalogue import Catalogue
-from lucos.images.blobs.headers import version_key
+from lucos.images.blobs.headers import version_key, versions_in
 from lucos.images.blobs.integrity import intact
 from lucos.images.blobs.intents import intents_in
 from lucos.images.blobs.maintenance.reachability import Traversal
@@ -149,10 +149,17 @@ class Follower:
         blobs, graft = self._blobs, Graft(self._restore.graft, repository.pages, self._restore.disk)
         for number in graft.numbers():
             try:
-                if not blobs.records.home.has([version_key(self._restore.graft, number)]):
+                if not self._has_branch(number):
                     blobs.versions.shelf.create(*graft.branch(number))
             except Damaged as error:
                 self._note(error)
+
+    def _has_branch(self, number: int) -> bool:
+        blobs, graft = self._blobs, self._restore.graft
+        if not blobs.records.home.has([version_key(graft, number)]):
+            return False
+        nodes = blobs.versions.shelf.chunk(graft, number)
+        return not (nodes and self._missing([nodes]))
 
     def _copy(self, repository: Repository) -> None:
         blobs, disk, pages = self._blobs, self._restore.disk, repository.pages
@@ -254,15 +261,18 @@ class Follower:
                 if len(missing) > MISSING_MAX:
                     return True
             branches = [key for key in reach.records if key.startswith(f"blobs/{self._restore.graft}/")]
-            return len(blobs.records.home.has(branches)) < len(branches) or self._backup_has_any(missing)
+            if len(blobs.records.home.has(branches)) < len(branches):
+                return True
+            return bool(missing) and any(key in missing for key in self._chunks_in_backup(branches))
         except LucError:
             return True
 
-    def _backup_has_any(self, keys: set[str]) -> bool:
-        if not keys:
-            return False
+    def _chunks_in_backup(self, branches: Collection[str]) -> Iterator[str]:
+        """The keys of all chunks that readers can get from the backup, including the graft's nodes."""
+        graft, shelf = self._restore.graft, self._blobs.versions.shelf
+        yield from (shelf.chunk(graft, number) for number in versions_in(branches).get(graft, ()))
         with Repository.open(self._targets.find(self._restore.place)) as repository:
-            return any(ref_of(entry).key in keys for _, entry in repository.pages.chunks(self._restore.disk))
+            yield from (ref_of(entry).key for _, entry in repository.pages.chunks(self._restore.disk))
 
 
 def _writers(blobs: Blobs) -> set[str]:

@@ -52,10 +52,6 @@ class Following(msgspec.Struct, frozen=True):
     trashed: bool = False
     committed: bool = False
 
-    @property
-    def fills_store(self) -> bool:
-        return self.into == "store" or self.committed
-
 
 @ready
 class Restore(msgspec.Struct, frozen=True):
@@ -158,8 +154,9 @@ class _Pending:
 
         return self._any(read)
 
-    def fills_store(self) -> bool:
-        return any(it.state.fills_store and not it.state.error for it in restores_in(self._blobs))
+    def fills_store(self, *, failed: bool) -> bool:
+        states = (it.state for it in restores_in(self._blobs) if failed or not it.state.error)
+        return any(it.into == "store" or it.committed for it in states)
 
     def destination(self, version: Version) -> Destination:
         return restore.state.into if (restore := self._of(version)) else "store"

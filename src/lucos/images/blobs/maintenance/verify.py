@@ -67,7 +67,7 @@ def verify(blobs: Blobs, progress: Callable[[int], None] = lambda _: None) -> Ve
     with suppress(StoreFailed):  # named below
         if blobs.awaits_restore():
             text = "a backup is being restored, and what it has yet to bring would count as lost"
-            raise Refused(text, hint="try again when its data is in the store")
+            raise Refused(text, hint="try again when its data is in the store, or its VE is deleted")
     everywhere = blobs.records.everywhere
     lists = blobs.providers.each(everywhere, lambda provider: versions_in(keys_in(provider.store, "blobs/")))
     reach, used = _Stored(blobs, skip_broken=True), ChunkFilter()
