@@ -1,5 +1,6 @@
 """Directory entries through CA rotations, the bounds of the exchange, and what sites survive."""
 
+import asyncio
 import os
 from collections import Counter
 from contextlib import AsyncExitStack
@@ -30,7 +31,7 @@ from lucos.sites.survival import site_rows
 from lucos.sites.tls_link import TlsLink
 from support.cells import cells, in_loop
 from support.registry_hosts import Hosts
-from support.waiting import until
+from support.waiting import TIMEOUT_S, until
 
 
 def test_an_entry_follows_from_the_known_key_and_never_goes_back(tmp_path):
@@ -182,3 +183,26 @@ async def test_a_full_site_does_not_survive_the_loss_of_a_host(tmp_path):
         (row,) = await net["paris"].call(requests.SiteLs())
         assert row.host_loss.survives is False
         assert "cannot restart" in row.host_loss.why
+
+
+@in_loop
+async def test_a_cut_is_noticed_while_it_stalls_the_work_after_an_exchange(tmp_path):
+    async with cells(tmp_path, "paris", "lyon") as net:
+        paris, stalled = net["paris"], asyncio.Event()
+
+        async def transfer(_cell):
+            stalled.set()
+            await asyncio.Event().wait()
+
+        async def is_noticed():
+            await paris.site_controllers["site-exchange"].step()
+            return (await summary.last_known(paris))["lyon"].failed_s
+
+        await net.exchange()
+        paris.sites.on_contact.append(transfer)
+        assert not await is_noticed()
+        await stalled.wait()
+        net.cut("lyon")
+        async with asyncio.timeout(TIMEOUT_S):
+            while not await is_noticed():
+                await asyncio.sleep(0.05)

@@ -238,6 +238,7 @@ class SiteExchange(Controller):
         self._summarising = asyncio.Lock()
         self._rows, self._listed_s, self._listing = b"", -inf, asyncio.Lock()
         self._visits: dict[str, asyncio.Task[None]] = {}
+        self._hooks: dict[str, asyncio.Task[None]] = {}
         self._turns, self._rounds = count(), 0
         self._told: object = None
         self._news_s: dict[str, float] = {}
@@ -320,6 +321,7 @@ class SiteExchange(Controller):
     async def settle(self) -> None:
         """Wait for the exchanges under way. A step does not wait, so that a cut does not cost the lease."""
         await asyncio.gather(*self._visits.values())
+        await asyncio.gather(*self._hooks.values())
 
     async def _visit(self, cell: str) -> None:
         lost = sorted(self._lost & self._sites.cells.keys())
@@ -329,6 +331,12 @@ class SiteExchange(Controller):
                 self._lost.add(cell)
                 return
             self._lost.discard(cell)
+            if cell not in self._hooks:  # a transfer that a cut has stalled must not delay the next exchange
+                self._hooks[cell] = self.spawn(self._run_hooks(cell))
+                self._hooks[cell].add_done_callback(lambda _: self._hooks.pop(cell))
+
+    async def _run_hooks(self, cell: str) -> None:
+        with suppress(Unreachable, UnknownObject):
             for hook in self._sites.on_contact:
                 await hook(cell)
 

@@ -81,7 +81,7 @@ def _decoded(key: str, value: bytes) -> tuple[Cell, Entry]:
 class Sites:
     """With one cell there is no directory, and no port is open.
 
-    `on_contact` runs on one host after each periodic exchange with a cell. `on_admit` runs on the host that
+    `on_contact` runs on one host after a periodic exchange with a cell. `on_admit` runs on the host that
     admits a cell. Its result goes to the new cell's `on_joined` of the same key, which returns text for the
     user. Both run again when a join is resumed. A removed cell may use only the services `open_to_removed`.
     `on_refused` runs when it asks for another one.
