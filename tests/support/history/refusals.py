@@ -82,8 +82,9 @@ KNOWN_FAULTS = {
         r"ended on \w+ during its checkpoint|the upload was aborted|disks was removed meanwhile"
     ),
     "Commands on a data disk do not wait for its snapshot, revert or deletion.": r"is busy with luc disk",
-    "Simultaneous migrations of one VE between sites are refused instead of waiting.": (
+    "Simultaneous migrations of one VE between sites are refused instead of waiting. All of them may fail.": (
         r"is migrating between sites|another migration of|is not another site of|is not shared with"
+        r"|^\w+: \w+ no longer spans sites"
     ),
 }
 """Failures of overlapping commands that are defects, with their messages. Histories count them."""
