@@ -190,7 +190,9 @@ async def _make(
             sealing.prepare_memory()
         times_s, uploaded, notes = await lock.during_copy(_keep(ctx, running, where, hold, request, sealing))
         disks = uploaded | disks
-        await lock.during_copy(sealing.copy(disks))
+        # A restore that gets the lock meanwhile may replace the replica.
+        while await lock.during_copy(sealing.copy(disks)) != await sealing.epochs(disks):
+            pass
         shown = await sealing.number(disks)
         ids = {volume: ids[volume] for volume in disks if volume in ids}
         time_s = max(times_s) or request.time_s + (ctx.ticket.waited_s if ctx.ticket else 0.0)

@@ -263,13 +263,23 @@ class Sealing:
                 return seal
         return ""
 
-    async def copy(self, disks: Mapping[str, str]) -> None:
-        """Wait until the seals among `disks` and their memory have two copies, or no host takes them."""
-        if self.upgraded and not self.temporary:
+    async def copy(self, disks: Mapping[str, str]) -> dict[str, int]:
+        """Wait until the seals among `disks` and their memory have two copies, or no host takes them.
+
+        Returns the `epochs` at its start.
+        """
+        if epochs := await self.epochs(disks):
             seals = seals_of(disks)
             await together([partial(self._copy, *it) for it in seals.items()], AT_ONCE)
             memories = (it for vm, it in self.memories.items() if vm in seals)
             await together([partial(self._copy_memory, it) for it in memories], AT_ONCE)
+        return epochs
+
+    async def epochs(self, disks: Mapping[str, str]) -> dict[str, int]:
+        """The epochs of the volumes whose seals need a second copy."""
+        seals = seals_of(disks) if self.upgraded and not self.temporary else {}
+        lineages = await read_named(self._ctx.calls, seals) if seals else {}
+        return {name: lineages[name].epoch if name in lineages else 0 for name in seals}
 
     async def _copy_memory(self, name: str) -> None:
         await self._copy(name, "")
