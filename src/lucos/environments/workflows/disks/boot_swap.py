@@ -144,11 +144,14 @@ def _swapped(swap: BootSwap, image: str, held: Container[str], lineage: Lineage)
 async def return_boot_disk(ctx: TrackerContext, vm: str, volume_id: str) -> None:
     """All steps, for a former boot disk."""
     ve = resolve_ve(await ctx.survey(ve_of(vm)), ve_of(vm))
+    gone = Refused(f"{volume_id} has left the trash meanwhile", hint="luc trash ls")
+    if all(each.id != volume_id for each in (await read_lineage(ctx.calls, vm)).trash):
+        raise gone
     await shut_down(ctx, ve, [vm], start_again=True)
     swaps = await prepare_swaps(ctx, ve, {vm: volume_id})
     await amend(ctx.calls, ve.name, partial(replace, boot_swaps=swaps))
     if not await swap_disks(ctx, replace(ve, boot_swaps=swaps)):
-        raise Refused(f"{volume_id} has left the trash meanwhile", hint="luc trash ls")
+        raise gone
     lineage = await finish_tasks(ctx.calls, await read_lineage(ctx.calls, vm))
     await wait_reverted(ctx.calls, lineage, ctx.progress)
 

@@ -34,7 +34,7 @@ from lucos.environments.name_lookup import (
 )
 from lucos.environments.ownership import check_own
 from lucos.environments.protection import check_unprotected
-from lucos.environments.records.checkpoints import leave_out
+from lucos.environments.records.checkpoints import CHECKPOINTS, leave_out
 from lucos.environments.records.disk_claims import (
     DISKS,
     DiskRecord,
@@ -46,8 +46,10 @@ from lucos.environments.records.disk_claims import (
     read_disks,
     undone,
 )
+from lucos.environments.records.undo_log import PARKED
 from lucos.environments.records.ves import amend
 from lucos.environments.waiting.obstacles import check_no_checkpoint, check_still
+from lucos.environments.waiting.queue import Occupied
 from lucos.environments.workflows.disks.origins import store_new_disks, store_origins
 from lucos.environments.workflows.disks.sealing import Sealing, keeps_seals, revertible
 from lucos.environments.workflows.remove import retire
@@ -259,6 +261,8 @@ async def _snapshot_running(
     async def make(seal: str) -> bool:
         keep = replace(order, seals={disk.kept: seal}, degraded=True) if seal else order
         answers.append(await ctx.ask_host(order.vm, node, lambda id_: replace(keep, call_id=id_), SILENCE_S))
+        if answers[0].kind == ErrorKind.UNKNOWN_OBJECT:
+            await _check_attached(ctx, disk.name, order.vm)
         if not answers[0].ok:
             raise OperationFailed(f"no snapshot of the disk {disk.name}: {answers[0].error}")
         return sealed(disk.kept, seal) in answers[0].images
@@ -267,6 +271,13 @@ async def _snapshot_running(
     if not answers:
         await make("")
     return image or f"{disk.kept}@{answers[0].version}", answers[0].note
+
+
+async def _check_attached(ctx: TrackerContext, name: str, vm: str) -> None:
+    """Raise `Occupied` if another command may be detaching the disk, or has detached it."""
+    await ctx.check_unlocked(ve_of(vm))
+    if not (record := (await read_disks(ctx, name)).get(name)) or record.vm != vm:
+        raise Occupied(vm, f"another command has detached the disk {name}")
 
 
 async def _seal_unused(ctx: TrackerContext, disk: DataDisk, sealing: Sealing) -> str:
@@ -361,7 +372,8 @@ async def _revert_in_pool(ctx: TrackerContext, disk: DataDisk, image: str, *, fo
 async def _remove(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) -> Outcome:  # noqa: ARG001
     disk = record.disk
     await mark_busy(ctx, disk.name, "rm")
-    await leave_out(ctx.calls, disk.kept)
+    for table in (PARKED, CHECKPOINTS):
+        await leave_out(ctx.calls, disk.kept, table)
     await park_seals(ctx.calls, [disk.kept])
     await retire(ctx, [disk.kept], Why.RM)
     await DISKS.update(ctx.calls, disk.name, lambda _: None)
