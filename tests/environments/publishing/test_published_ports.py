@@ -7,12 +7,13 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 from test_addressing import change, networked
-from test_data_disks import DATA, having, owner
+from test_data_disks import DATA, having
 from ve_stories import Story
 
 from lucos.actors import Message, node_of
 from lucos.actors.links import Arrange, Check, Checked, FindListeners, KnowNames, Listeners, Passing
 from lucos.environments.publishing.publisher import POLL_S
+from lucos.environments.records.disk_claims import DISKS
 from lucos.hypervisors.simulated.links import SimulatedLinks
 from lucos.model import DataDisk, Network, Publish, VirtualEnvironment
 from lucos.networks.host_addresses import HostAddresses
@@ -183,4 +184,4 @@ def test_a_change_that_is_refused_for_a_disk_leaves_ports_and_disks(story: Ports
     error = story.run(changed).error if stopped else change(story, changed)
     assert error == "blog.web1 has the disk data"
     assert story.luc.registry.records["published"].value == before
-    assert owner(story, "logs") == ""
+    assert DISKS.key("logs") not in story.luc.registry.records

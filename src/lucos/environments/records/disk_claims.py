@@ -5,7 +5,7 @@ The record names a VM from before its host attaches the disk until after that ho
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from functools import partial
 
 import msgspec
@@ -18,6 +18,7 @@ from lucos.environments.records.moves import MOVES
 from lucos.environments.records.ves import VES
 from lucos.model import DataDisk, VirtualEnvironment, VmSpec
 from lucos.registry.table import Owner, Table
+from lucos.volumes.records import read_named
 
 
 class DiskRecord(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -38,10 +39,10 @@ class DiskRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 DISKS = Table("disk/", DiskRecord, owner=Owner.DISK)
 
 
-class _Taken(Refused):
+class DiskTaken(Refused):
     def __init__(self, disk: str, vm: str) -> None:
         super().__init__(f"{vm} has the disk {disk}", hint=f"luc disk detach {disk}")
-        self.vm = vm
+        self.disk, self.vm = disk, vm
 
 
 async def read_disks(ctx: TrackerContext, name: str = "") -> dict[str, DiskRecord]:
@@ -50,14 +51,34 @@ async def read_disks(ctx: TrackerContext, name: str = "") -> dict[str, DiskRecor
     return {record.disk.name: record for record in found if record}
 
 
-async def claim(ctx: TrackerContext, ve: VirtualEnvironment) -> None:
-    """Record each VM as the owner of its data disks, and create the new disks with the VE's tags.
+async def claim(ctx: TrackerContext, ve: VirtualEnvironment) -> list[DataDisk]:
+    """Record each VM as the owner of its data disks. Returns the new disks, which get the VE's tags.
 
     Raises `Refused` when another VM owns one. `let_go` frees the disks taken before that.
     """
-    for vm in ve.vms:
-        for disk in vm.disks:
-            await claim_one(ctx, disk, vm.id, ve.tags or ())
+    new = []
+    try:
+        for vm in ve.vms:
+            for disk in vm.disks:
+                if await _create_missing(ctx, disk, ve.tags or ()):
+                    new.append(disk)
+                await _take(ctx, disk, vm.id)
+    except Refused:
+        await forget_unused(ctx, ve.name, new)
+        raise
+    return new
+
+
+async def forget_unused(ctx: TrackerContext, ve: str, new: Collection[DataDisk]) -> None:
+    """Delete the records of the disks that a refused `claim` or start created, unless they have a volume."""
+
+    def forgotten(before: DiskRecord | None) -> DiskRecord | None:
+        return None if before and ve_of(before.vm) in ("", ve) and not before.done else before
+
+    lineages = await read_named(ctx.calls, [disk.kept for disk in new]) if new else {}
+    for disk in new:
+        if not (disk.kept in lineages and lineages[disk.kept].current):
+            await DISKS.update(ctx.calls, disk.name, forgotten)
 
 
 async def claim_unowned(ctx: TrackerContext, vms: Iterable[VmSpec]) -> None:
@@ -107,14 +128,22 @@ def undone(before: DiskRecord | None) -> DiskRecord | None:
     return before and replace(before, done="")
 
 
-async def claim_one(ctx: TrackerContext, disk: DataDisk, vm: str, tags: tuple[str, ...] = ()) -> DataDisk:
+async def claim_one(ctx: TrackerContext, disk: DataDisk, vm: str) -> DataDisk:
     """As `claim`, for one disk. Returns the disk as recorded."""
+    await _create_missing(ctx, disk)
+    return await _take(ctx, disk, vm)
+
+
+async def _create_missing(ctx: TrackerContext, disk: DataDisk, tags: tuple[str, ...] = ()) -> bool:
+    is_missing = bool(disk.size_gib or disk.image) and not await read_disks(ctx, disk.name)
+    return is_missing and await create(ctx, disk, tags=tags)
+
+
+async def _take(ctx: TrackerContext, disk: DataDisk, vm: str) -> DataDisk:
     claimed = partial(_claimed, disk, vm)
-    if (disk.size_gib or disk.image) and not await read_disks(ctx, disk.name):
-        await create(ctx, disk, tags=tags)
     try:
         record = await DISKS.update(ctx.calls, disk.name, claimed)
-    except _Taken as taken:
+    except DiskTaken as taken:
         if await _exists(ctx, taken.vm):
             raise
         # The host that removed that VM failed before it freed the disks.
@@ -141,7 +170,7 @@ def _claimed(disk: DataDisk, vm: str, before: DiskRecord | None) -> DiskRecord:
         hint = f"luc disk create {disk.name} --size GIB makes it; luc disk ls lists all disks"
         raise UnknownObject(f"there is no disk {disk.name}", hint=hint)
     if before.vm not in ("", vm):
-        raise _Taken(disk.name, before.vm)
+        raise DiskTaken(disk.name, before.vm)
     if before.done:
         again = "rm" if before.done == "create" else before.done
         hint = f"if that failed: luc disk {again} {disk.name}"

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from lucos.actors import Message, perform
 from lucos.actors.ports import LEFT, SetSpec, SetWorkload
-from lucos.common.errors import AlreadyExists, LucError, Refused, Stale
+from lucos.common.errors import AlreadyExists, ErrorKind, LucError, Refused, Stale
 from lucos.common.plain import counted
 from lucos.environments.addresses.ve_networks import check_range, give_addresses, planned_addresses
 from lucos.environments.context import TrackerContext, check_answers, outcome_of
@@ -52,6 +52,7 @@ from lucos.environments.workflows.start import boot, check_not_ending, new_volum
 from lucos.model import (
     Boot,
     Constraint,
+    DataDisk,
     Migrate,
     Outcome,
     Plan,
@@ -278,7 +279,7 @@ async def apply(ctx: TrackerContext, request: ApplyVe, *, uploaded: bool = False
         if known and change.reimaged:
             goal = await _with_boot_swaps(ctx, known, goal, change)
         try:
-            await reserve(ctx, ve, known)
+            disks = await reserve(ctx, ve, known)
         except LucError as error:
             if known is None:
                 await undo(ctx, ve.name, {}, error.message)
@@ -301,7 +302,7 @@ async def apply(ctx: TrackerContext, request: ApplyVe, *, uploaded: bool = False
             finally:
                 long.clear()
         else:
-            outcomes = await _start(ctx, ve, request.plan)
+            outcomes = await _start(ctx, ve, request.plan, disks)
         if all(outcome.ok for outcome in outcomes):
             await amend(ctx.calls, ve.name, partial(_done, both), f"{ve.name} is as described, but ", _AGAIN)
             kind = EventKind.VE_STOPPED if _all_off(both) else EventKind.VE_RUNNING
@@ -427,13 +428,15 @@ def _state(known: VirtualEnvironment | None) -> VeState:
     return VeState.RUNNING if known.state is VeState.STOPPED else known.state
 
 
-async def _start(ctx: TrackerContext, ve: VirtualEnvironment, plan: Plan) -> tuple[Outcome, ...]:
+async def _start(
+    ctx: TrackerContext, ve: VirtualEnvironment, plan: Plan, new_disks: list[DataDisk]
+) -> tuple[Outcome, ...]:
     where: dict[str, str] = {}
     new = await new_volumes(ctx, ve)
     answers = await boot(ctx, ve, plan, where)
     outcomes = tuple(_outcome(step, answers) for step in plan.actions)
     if failed := [outcome for outcome in outcomes if not outcome.ok]:
-        await undo(ctx, ve.name, where, failed[0].error, new)
+        await undo(ctx, ve.name, where, failed[0].error, new, new_disks)
     return outcomes
 
 
@@ -452,8 +455,12 @@ async def _change(
     await _tell(ctx, _described(_loosened(change)), where, "rules")
     # Added rules may not hold yet, so they bind only after the last action. The plan assumes the same.
     pending = set(change.rules_added)
-    answers = await ctx.carry_out(plan, {vm.id: _unbound(vm, pending) for vm in ve.vms}, images=images)
+    unbound = {vm.id: _unbound(vm, pending) for vm in ve.vms}
+    answers = await ctx.carry_out(plan, unbound, images=images)
     outcomes = tuple(_outcome(step, answers) for step in plan.actions)
+    if other := await _plan_around_drain(ctx, ve, plan, answers):
+        answers = await ctx.carry_out(other, unbound, images=images)
+        outcomes = (*(it for it in outcomes if it.ok), *(_outcome(step, answers) for step in other.actions))
     if failed := [outcome for outcome in outcomes if not outcome.ok]:
         ctx.world.emit(EventKind.VE_UNFINISHED, ve.name, f"{failed[0].vm}: {failed[0].error}")
         return outcomes
@@ -467,6 +474,27 @@ async def _change(
     notes = {vm: f"its NICs change at the next luc reboot: {why}" for vm, why in declined.items()}
     unchanged = partial(Outcome, ok=True, state=VmState.RUNNING, caveat=Caveat.NICS_PENDING)
     return (*outcomes, *(unchanged(vm, node=where[vm], note=note) for vm, note in notes.items()))
+
+
+async def _plan_around_drain(
+    ctx: TrackerContext, ve: VirtualEnvironment, plan: Plan, answers: Mapping[int, Executed | None]
+) -> Plan | None:
+    """Boots on other hosts, if the plan has failed only at boots on hosts that a drain has closed since."""
+    refused: dict[str, str] = {}
+    for step in plan.actions:
+        answer = answers.get(step.number)
+        if isinstance(step.action, Boot) and answer and answer.kind == ErrorKind.REFUSED:
+            refused[step.action.vm] = step.action.node
+        elif not (answer and answer.ok):
+            return None
+    if not refused:
+        return None
+    survey = await ctx.survey()
+    if not {*refused.values()} <= {node for node, it in survey.snapshots.items() if it.node.draining}:
+        return None
+    posed = await ctx.placer.start(survey, ve)
+    other = None if posed.failure else solution_of(*posed, ve.name).plan
+    return other if other and sorted(it.action.vm for it in other.actions) == sorted(refused) else None
 
 
 def _done(ve: VirtualEnvironment, record: VirtualEnvironment) -> VirtualEnvironment:

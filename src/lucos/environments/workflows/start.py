@@ -29,7 +29,7 @@ from lucos.environments.ownership import with_owner
 from lucos.environments.placement import solution_of, solve_or_wake, start_problem, with_rules
 from lucos.environments.protection import check_same_protection
 from lucos.environments.publishing.ports import publish, unpublish
-from lucos.environments.records.disk_claims import claim, has_disks, let_go
+from lucos.environments.records.disk_claims import claim, forget_unused, has_disks, let_go
 from lucos.environments.records.ves import VES, amend, check_not_midway, check_same_vms, overwrite
 from lucos.environments.vefile.diff import check_sizes
 from lucos.environments.vefile.new_image import check_confirmed, reimaged_vms
@@ -37,7 +37,17 @@ from lucos.environments.workflows.disks.origins import origins_of, store_new_dis
 from lucos.environments.workflows.make_space import make_space
 from lucos.environments.workflows.remove import only, retire
 from lucos.environments.workflows.suspend_resume import switch
-from lucos.model import Boot, Kill, Outcome, Plan, PlannedAction, VeState, VirtualEnvironment, VmState
+from lucos.model import (
+    Boot,
+    DataDisk,
+    Kill,
+    Outcome,
+    Plan,
+    PlannedAction,
+    VeState,
+    VirtualEnvironment,
+    VmState,
+)
 from lucos.model.events import EventKind
 from lucos.resources import ownership
 from lucos.resources.messages import Executed, Snapshot
@@ -71,12 +81,14 @@ async def run(ctx: TrackerContext, request: RunVe) -> tuple[Outcome, ...]:
         ctx.world.emit(EventKind.VE_SUBMITTED, ve.name, counted(len(ve.vms), "VM"))
         where: dict[str, str] = {}
         new: list[str] = []
+        disks: list[DataDisk] = []
         try:
             new = await _reserve_new(ctx, ve)
+            disks = await claim(ctx, ve)
             await _place_and_boot(ctx, ve, survey, where)
             await amend(ctx.calls, ve.name, running, f"{ve.name} was started, but ", created=ve)
         except LucError as error:
-            error.hint = await undo(ctx, ve.name, where, error.message, new) or error.hint
+            error.hint = await undo(ctx, ve.name, where, error.message, new, disks) or error.hint
             raise
         ctx.world.emit(EventKind.VE_RUNNING, ve.name, f"{counted(len(ve.vms), 'VM')} running")
     return tuple(Outcome(vm, True, VmState.RUNNING, node) for vm, node in where.items())
@@ -112,14 +124,13 @@ async def new_volumes(ctx: TrackerContext, ve: VirtualEnvironment) -> list[str]:
 
 
 async def _reserve_new(ctx: TrackerContext, ve: VirtualEnvironment) -> list[str]:
-    """The steps of `reserve` and `new_volumes` at once. After a failure, `undo` releases all."""
+    """The first steps of `reserve`, and `new_volumes`, at once. After a failure, `undo` releases all."""
     new: list[str] = []
 
     async def find() -> None:
         new.extend(await new_volumes(ctx, ve))
 
     await together([lambda: _free_names(ctx, ve, None), lambda: publish(ctx, ve), find], 3)
-    await claim(ctx, ve)
     return new
 
 
@@ -163,12 +174,12 @@ async def _start_again(
 
 async def reserve(
     ctx: TrackerContext, ve: VirtualEnvironment, before: VirtualEnvironment | None = None
-) -> None:
-    """Reserve the VE's published ports and data disks. A refusal restores those of `before`."""
+) -> list[DataDisk]:
+    """Reserve the VE's published ports and data disks, as `claim`. A refusal restores those of `before`."""
     await _free_names(ctx, ve, before)
     await publish(ctx, ve)
     try:
-        await claim(ctx, ve)
+        return await claim(ctx, ve)
     except LucError:
         if before:
             await let_go(ctx, ve.name, before.vms)
@@ -240,7 +251,12 @@ async def boot(
 
 
 async def undo(
-    ctx: TrackerContext, name: str, where: Mapping[str, str], why: str, new: Collection[str] = ()
+    ctx: TrackerContext,
+    name: str,
+    where: Mapping[str, str],
+    why: str,
+    new: Collection[str] = (),
+    new_disks: Collection[DataDisk] = (),
 ) -> str:
     """Roll back a failed start: kill the VMs that may have booted; remove the record and `new` volumes.
 
@@ -260,6 +276,7 @@ async def undo(
         )
         if not left:
             await unpublish(ctx, name)
+            await forget_unused(ctx, name, new_disks)
             await let_go(ctx, name)
     when = f"once {', '.join(sorted(silent))} answers" if silent else "once its last VM has ended"
     return f"{name} is removed {when}; luc ve ls shows it until then" if left else ""

@@ -22,7 +22,7 @@ from lucos.environments.name_lookup import find_ve, ve_of
 from lucos.environments.ownership import owned_as
 from lucos.environments.placement import with_rules
 from lucos.environments.protection import check_unprotected
-from lucos.environments.records.disk_claims import DiskRecord, let_go, read_disks
+from lucos.environments.records.disk_claims import DiskRecord, DiskTaken, let_go, read_disks
 from lucos.environments.records.spans import check_rollback
 from lucos.environments.records.undo_log import Undo, drop_undo, read_undos, unpark_checkpoints
 from lucos.environments.records.ves import amend, create, overwrite
@@ -62,13 +62,26 @@ async def undo_command(ctx: TrackerContext, request: UndoVe) -> tuple[Outcome, .
         await (overwrite if now else create)(ctx.calls, ve)
         await drop_undo(ctx.calls, key)
         await delete_volumes(ctx, {n: [volume.id] for n, volume in volumes.items()}, spare=True)
-        await reserve(ctx, ve, now)
+        ve = await _reserve_free(ctx, ve, now)
         await let_go(ctx, name, ve.vms)
         ctx.world.emit(EventKind.VE_UNDONE, name, f"the last {undo.command} is undone")
     ran = () if undo.ve.state is VeState.STOPPED else tuple(vm for vm in back if vm not in undo.ve.off)
     started = await switch(ctx, SwitchVe(0, name, "start", ran)) if ran else ()
     await copy_reverted(ctx, volumes)
     return (*started, *(Outcome(vm, True, VmState.READY) for vm in back if vm not in ran))
+
+
+async def _reserve_free(
+    ctx: TrackerContext, ve: VirtualEnvironment, now: VirtualEnvironment | None
+) -> VirtualEnvironment:
+    """As `reserve`. Returns the VE without the data disks that other VMs have taken since the check."""
+    try:
+        await reserve(ctx, ve, now)
+    except DiskTaken as taken:
+        vms = [with_disks(vm, [it for it in vm.disks if it.name != taken.disk]) for vm in ve.vms]
+        await overwrite(ctx.calls, ve := replace(ve, vms=tuple(vms)))
+        return await _reserve_free(ctx, ve, now)
+    return ve
 
 
 async def _prepare(

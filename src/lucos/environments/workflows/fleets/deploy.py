@@ -31,7 +31,7 @@ from lucos.environments.workflows.fleets.rolling_start import INTERRUPTED, STRIK
 from lucos.environments.workflows.make_space import make_space
 from lucos.environments.workflows.remove import retire
 from lucos.environments.workflows.start import new_volumes, undo
-from lucos.model import Boot, Constraint, Outcome, VeState, VirtualEnvironment, VmSpec
+from lucos.model import Boot, Constraint, DataDisk, Outcome, VeState, VirtualEnvironment, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.ve.fleet import Fleet, check_memory
 from lucos.placement.constraints.overbook import overbooking
@@ -82,10 +82,11 @@ async def _deploy(ctx: TrackerContext, fleet: Fleet) -> tuple[Outcome, ...]:
     rolling = RollingStart(ctx, Fleet(ve, fleet.rollout), began_s)
     async with ctx.lock(ve.name, patience_s=inf):
         new: list[str] = []
+        disks: list[DataDisk] = []
         try:
             new = await new_volumes(ctx, ve)
             await publish(ctx, ve)
-            await claim(ctx, ve)
+            disks = await claim(ctx, ve)
             perform(_report(ctx, ve, rolling))
             await _rounds(ctx, survey, ve, rolling, where)
             outcomes = tuple(_outcome(rolling, vm) for vm in ve.vms)
@@ -93,7 +94,7 @@ async def _deploy(ctx: TrackerContext, fleet: Fleet) -> tuple[Outcome, ...]:
                 hint = NO_AGENT if rolling.lacks_agent(ve.vms[0].image) else "luc events says more"
                 raise OperationFailed(f"no VM of {ve.name} started: {outcomes[0].error}", hint=hint)
         except LucError as error:
-            await undo(ctx, ve.name, rolling.unsure, error.message, new)
+            await undo(ctx, ve.name, rolling.unsure, error.message, new, disks)
             raise
         finally:
             rolling.over = True
