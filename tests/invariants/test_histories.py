@@ -43,6 +43,21 @@ def test_a_drain_succeeds_if_a_start_takes_a_disk_that_it_copies() -> None:
     simulate(474)
 
 
+RARE = {
+    "an undo loses a data disk to a run": 1014,
+    "a drain closes the host of a reimaged VM": 1214,
+    "a run with a new data disk is refused": 1548,
+    "a data disk is detached during its snapshot": 1586,
+    "a data disk is deleted while its VE is in the trash": 1606,
+    "two commands restore one boot disk": 1615,
+}
+
+
+@pytest.mark.parametrize("story", RARE)
+def test_they_hold_in_rare_histories(story: str) -> None:
+    simulate(RARE[story])
+
+
 def test_a_seed_gives_the_same_history_again() -> None:
     first, again = simulate(3), simulate(3)
     assert first.counts["writes"]

@@ -432,6 +432,7 @@ def recover(draw: Draw) -> Command:
     def effect(state: State) -> None:
         state.may_move(state.vms)
         state.set(volume, disk_gib=ANY)  # a former boot disk returns with its size
+        state.set(volume, PAUSED, SUSPENDED, state=ANY)  # as with a new image, the VM restarts
         if volume.endswith(OF_DISK):
             state.set_disk(volume.removesuffix(OF_DISK), size_gib=ANY)
 

@@ -14,7 +14,7 @@ class Refusal(Enum):
         r"there is no ",
         r"is gone|belongs to no VE",
         r"it runs on no host$",
-        r"is not in the trash",
+        r"is not in the trash|has left the trash meanwhile|is not on record \(",
         r"no [\w ]+ is called",
         r"has no (checkpoint|data disk|luc rm)",
         r"is not whole any more: .* was deleted",
@@ -34,7 +34,7 @@ class Refusal(Enum):
         r"has no VMs that run",
         r"no host has the disk|cannot be read on \S+ now",
         r"is not stopped",
-        r"has ended already",
+        r"has ended already|is being removed",
         r"h\d is draining",
         r"is not on h\d",
         r"on no host that answers",
@@ -84,7 +84,7 @@ KNOWN_FAULTS = {
     "Commands on a data disk do not wait for its snapshot, revert or deletion.": r"is busy with luc disk",
     "Simultaneous migrations of one VE between sites are refused instead of waiting. All of them may fail.": (
         r"is migrating between sites|another migration of|is not another site of|is not shared with"
-        r"|^\w+: \w+ no longer spans sites"
+        r"|^migrate: \w+: \w+ no longer spans sites"
     ),
 }
 """Failures of overlapping commands that are defects, with their messages. Histories count them."""

@@ -121,7 +121,7 @@ class History:
 
     def _check_refusal(self, command: Command, error: str) -> None:
         allowed = Refusal if self._draw.careless or self._draw.running else command.refusals
-        if self._draw.running and (known := known_fault(error)):
+        if self._draw.running and (known := known_fault(f"{command.request.op}: {error}")):
             self._backend.counts[f"known fault: {known}"] += 1
             self._draw.state.unknown = {*COMPARED}
         elif not any(refusal.explains(error) for refusal in allowed):

@@ -222,6 +222,16 @@ class SimulatedBackend(Script):
         self._fault_share = 0.0
         super().end()
 
+    def _await_second_copies(self) -> None:
+        """A drained host takes no copy, so two hosts must be open."""
+        drained = [
+            row.name for row in self.ask(requests.Nodes()) if row.draining and row.name in self.members
+        ]
+        for host in drained if len(self.members) - len(drained) < 2 else ():
+            self.type(f"undrain {host}", requests.Undrain(host))
+            self._agents[host].mark_leaving(False)  # as `stay_if_undrained` does on a real host
+        super()._await_second_copies()
+
     # --- The state ------------------------------------------------------------------------------------
 
     def observe(self) -> tuple[State, list[Event]]:
