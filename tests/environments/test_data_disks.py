@@ -19,6 +19,7 @@ from lucos.environments.messages import (
     Planned,
     PlanVe,
     RestoreVe,
+    UndoVe,
 )
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.model import DataDisk, Restart, VirtualEnvironment
@@ -97,6 +98,26 @@ def test_a_disk_is_attached_and_detached_while_vms_run(story: Story) -> None:
     assert not do(story, "rm").error
     assert DISKS.key("data") not in story.luc.registry.records
     story.check()
+
+
+def test_a_refused_run_leaves_no_new_disk(story: Story) -> None:
+    shop = having(environment("shop", "a"), "shop.a", DATA, DataDisk("typo"))
+    assert story.run(shop).error == "there is no disk typo"
+    assert DISKS.key("data") not in story.luc.registry.records
+
+
+def test_an_undone_restore_gives_a_disk_back_to_its_vm(story: Story) -> None:
+    def ask(request) -> None:
+        assert not story.wait(story.client.tell("h1", ENVIRONMENTS, request)).error
+
+    story.started("shop", "a", "b")
+    ask(lambda c: CheckpointVe(c, "shop"))
+    assert not do(story, "create").error
+    assert not do(story, "attach", vm="shop.b").error
+    ask(lambda c: RestoreVe(c, "shop"))
+    assert not do(story, "attach", vm="shop.a").error
+    ask(lambda c: UndoVe(c, "shop"))
+    assert owner(story) == "shop.b"
 
 
 def test_a_disk_on_a_silent_host_gets_no_snapshot_of_its_older_copy(story: Story) -> None:

@@ -317,3 +317,11 @@ async def park_seals(calls: Calls, names: Collection[str]) -> None:
     """Note that the VE is being removed with its checkpoints. Like all trash, they then need one copy."""
     sealed = [each for each in (await read_named(calls, names)).values() if each.seals]
     await change_seals(calls, [each.name for each in sealed], partial(replace, parked=True))
+
+
+async def unpark_seals(calls: Calls, seals: Mapping[str, str]) -> None:
+    """Note that a checkpoint has left the trash. `seals` has its seals by volume."""
+    ids = {*seals.values()}
+    lineages = (await read_named(calls, seals)).values()
+    names = [it.name for it in lineages if any(seal.parked and seal.id in ids for seal in it.seals.values())]
+    await change_seals(calls, names, lambda it: replace(it, parked=False) if it.id in ids else it)

@@ -229,15 +229,15 @@ def can_resume(checkpoint: VeCheckpoint, vm: VmSpec) -> bool:
     return same and vm.id not in checkpoint.ve.off
 
 
-async def leave_out(calls: Calls, image: str, table: Table[VeCheckpoint]) -> None:
-    """Remove a deleted data disk from a table's checkpoints, because a new disk may reuse its name."""
+async def leave_out(calls: Calls, image: str) -> None:
+    """Remove a deleted data disk from all checkpoints, because a new disk may reuse its name."""
 
     def without(before: VeCheckpoint | None) -> VeCheckpoint | None:
         disks = {name: version for name, version in before.disks.items() if name != image} if before else {}
         return before and replace(before, disks=disks)
 
-    for record in await table.records(calls):
-        if image in table.value(record).disks:
+    for record in await CHECKPOINTS.records(calls):
+        if image in CHECKPOINTS.value(record).disks:
             await update(calls, record.key, VeCheckpoint, without)
 
 

@@ -6,12 +6,13 @@ The record names a VM from before its host attaches the disk until after that ho
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from functools import partial
 
 import msgspec
 from msgspec.structs import replace
 
-from lucos.common.errors import Refused, UnknownObject
+from lucos.common.errors import LucError, Refused, UnknownObject
 from lucos.environments.context import TrackerContext
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.records.moves import MOVES
@@ -63,8 +64,9 @@ async def claim(ctx: TrackerContext, ve: VirtualEnvironment) -> list[DataDisk]:
                 if await _create_missing(ctx, disk, ve.tags or ()):
                     new.append(disk)
                 await _take(ctx, disk, vm.id)
-    except Refused:
-        await forget_unused(ctx, ve.name, new)
+    except LucError:
+        with suppress(LucError):
+            await forget_unused(ctx, ve.name, new)
         raise
     return new
 

@@ -12,6 +12,7 @@ from lucos.model import VeCheckpoint, VirtualEnvironment
 from lucos.registry.client import put, records, update
 from lucos.registry.table import Owner, Secret, Table
 from lucos.volumes.lineage import Why
+from lucos.volumes.seals import unpark_seals
 
 PARKED = Table("undo-checkpoint/", VeCheckpoint, owner=Owner.VE, owner_at=1, secrets=(Secret.GUESTS,))
 
@@ -84,5 +85,7 @@ async def park_checkpoints(calls: Calls, ve: str, key: str) -> None:
 async def unpark_checkpoints(calls: Calls, key: str) -> None:
     """Restore the checkpoints kept under the undo record `key` to their VE."""
     for record in await PARKED.records(calls, f"{key}/"):
-        await checkpoints.write(calls, PARKED.value(record))
+        checkpoint = PARKED.value(record)
+        await unpark_seals(calls, checkpoints.seals_of(checkpoint.disks))  # also of a data disk in the trash
+        await checkpoints.write(calls, checkpoint)
         await update(calls, record.key, VeCheckpoint, lambda _: None)

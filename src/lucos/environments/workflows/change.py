@@ -479,22 +479,20 @@ async def _change(
 async def _plan_around_drain(
     ctx: TrackerContext, ve: VirtualEnvironment, plan: Plan, answers: Mapping[int, Executed | None]
 ) -> Plan | None:
-    """Boots on other hosts, if the plan has failed only at boots on hosts that a drain has closed since."""
-    refused: dict[str, str] = {}
-    for step in plan.actions:
-        answer = answers.get(step.number)
-        if isinstance(step.action, Boot) and answer and answer.kind == ErrorKind.REFUSED:
-            refused[step.action.vm] = step.action.node
-        elif not (answer and answer.ok):
-            return None
-    if not refused:
+    """A plan for the remaining boots, if only hosts that a drain has closed since have refused any."""
+    left = [it for it in plan.actions if not ((answer := answers.get(it.number)) and answer.ok)]
+    failed = {nodes_of(it)[-1] for it in left if it.number in answers}
+    if not (failed and all(isinstance(it.action, Boot) for it in left)):
+        return None
+    if not all(it and (it.ok or it.kind == ErrorKind.REFUSED) for it in answers.values()):
         return None
     survey = await ctx.survey()
-    if not {*refused.values()} <= {node for node, it in survey.snapshots.items() if it.node.draining}:
+    if not failed <= {node for node, it in survey.snapshots.items() if it.node.draining}:
         return None
     posed = await ctx.placer.start(survey, ve)
     other = None if posed.failure else solution_of(*posed, ve.name).plan
-    return other if other and sorted(it.action.vm for it in other.actions) == sorted(refused) else None
+    same = other and sorted(it.action.vm for it in other.actions) == sorted(it.action.vm for it in left)
+    return other if same else None
 
 
 def _done(ve: VirtualEnvironment, record: VirtualEnvironment) -> VirtualEnvironment:

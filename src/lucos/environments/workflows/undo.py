@@ -62,8 +62,7 @@ async def undo_command(ctx: TrackerContext, request: UndoVe) -> tuple[Outcome, .
         await (overwrite if now else create)(ctx.calls, ve)
         await drop_undo(ctx.calls, key)
         await delete_volumes(ctx, {n: [volume.id] for n, volume in volumes.items()}, spare=True)
-        ve = await _reserve_free(ctx, ve, now)
-        await let_go(ctx, name, ve.vms)
+        await _reserve_free(ctx, ve, now)
         ctx.world.emit(EventKind.VE_UNDONE, name, f"the last {undo.command} is undone")
     ran = () if undo.ve.state is VeState.STOPPED else tuple(vm for vm in back if vm not in undo.ve.off)
     started = await switch(ctx, SwitchVe(0, name, "start", ran)) if ran else ()
@@ -71,17 +70,16 @@ async def undo_command(ctx: TrackerContext, request: UndoVe) -> tuple[Outcome, .
     return (*started, *(Outcome(vm, True, VmState.READY) for vm in back if vm not in ran))
 
 
-async def _reserve_free(
-    ctx: TrackerContext, ve: VirtualEnvironment, now: VirtualEnvironment | None
-) -> VirtualEnvironment:
-    """As `reserve`. Returns the VE without the data disks that other VMs have taken since the check."""
+async def _reserve_free(ctx: TrackerContext, ve: VirtualEnvironment, now: VirtualEnvironment | None) -> None:
+    """As `reserve`. The VE gives up the data disks that other VEs have taken since the check."""
+    await let_go(ctx, ve.name, ve.vms)  # a disk may return to another of its VMs
     try:
         await reserve(ctx, ve, now)
     except DiskTaken as taken:
         vms = [with_disks(vm, [it for it in vm.disks if it.name != taken.disk]) for vm in ve.vms]
         await overwrite(ctx.calls, ve := replace(ve, vms=tuple(vms)))
-        return await _reserve_free(ctx, ve, now)
-    return ve
+        ctx.world.emit(EventKind.WARNING, ve.name, f"it returns without a data disk: {taken.message}")
+        await _reserve_free(ctx, ve, now)
 
 
 async def _prepare(

@@ -34,7 +34,7 @@ from lucos.environments.name_lookup import (
 )
 from lucos.environments.ownership import check_own
 from lucos.environments.protection import check_unprotected
-from lucos.environments.records.checkpoints import CHECKPOINTS, leave_out
+from lucos.environments.records.checkpoints import leave_out
 from lucos.environments.records.disk_claims import (
     DISKS,
     DiskRecord,
@@ -46,7 +46,6 @@ from lucos.environments.records.disk_claims import (
     read_disks,
     undone,
 )
-from lucos.environments.records.undo_log import PARKED
 from lucos.environments.records.ves import amend
 from lucos.environments.waiting.obstacles import check_no_checkpoint, check_still
 from lucos.environments.waiting.queue import Occupied
@@ -372,8 +371,7 @@ async def _revert_in_pool(ctx: TrackerContext, disk: DataDisk, image: str, *, fo
 async def _remove(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) -> Outcome:  # noqa: ARG001
     disk = record.disk
     await mark_busy(ctx, disk.name, "rm")
-    for table in (PARKED, CHECKPOINTS):
-        await leave_out(ctx.calls, disk.kept, table)
+    await leave_out(ctx.calls, disk.kept)
     await park_seals(ctx.calls, [disk.kept])
     await retire(ctx, [disk.kept], Why.RM)
     await DISKS.update(ctx.calls, disk.name, lambda _: None)
