@@ -442,6 +442,7 @@ class VmHistory:
                 still.enter_context(each._polling)
             for host in others:
                 host.stop()
+            before = {vm: self.models[vm].copy() for vm in self.names}
             self.write()
             self.flush()
             if self.chance.random() < 0.3:
@@ -449,7 +450,8 @@ class VmHistory:
             for host in others:
                 host.start()
             self.introduce()
-            for vm in self.names:
+            # The replica of a disk that was not written has missed nothing.
+            for vm in (vm for vm in self.names if self.models[vm].now != before[vm]):
                 with pytest.raises(Refused, match="no replica was in sync"):
                     others[0].tasks.change(ImageTask(Verb.PROMOTE, vm, fence="fence"))
         self.protect()
