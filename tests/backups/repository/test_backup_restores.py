@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 import socket
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from threading import Event, Thread
 
@@ -203,7 +203,8 @@ def test_data_follows_for_a_clone_and_not_for_nobody(site: Site, luc: Luc) -> No
     catalogue.remove("copy")
     Follower(blobs, restore, luc.targets).run()
     assert not restores_in(blobs)
-    assert not any([*provider.store.list(disk.refs(0, 1)[0].key[:10])] for provider in blobs.providers.all)
+    stored = [entry.key for provider in blobs.providers.all for entry in provider.store.list("chunks/")]
+    assert not any(ref.hash.hex() in key for ref in disk.refs(0, 20) for key in stored)
     restore = luc.restore(site, backup.id)
     with blobs.protecting():
         catalogue.add("clone", blobs.clone(restore.blob))
@@ -239,24 +240,22 @@ def test_a_failed_restore_beside_a_lost_chunk_of_another_image(site: Site, luc: 
         assert [damage.images for damage in verify(blobs).damages] == [("other@1",)]
 
 
+@pytest.mark.parametrize("luc", [True], ids=["hosts that share"], indirect=True)
 def test_a_restore_brings_a_clones_lost_tree_nodes_before_it_ends(
-    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    site: Site, luc: Luc, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    luc, disk = Luc(tmp_path, shared=True), site.write("monday", SPREAD)
-    restore = luc.restore(site, site.back_up(disk).id)
-    with ExitStack() as hosts:
-        hosts.callback(lambda: [each.close() for each in luc.opened])
-        blobs = luc.host()
-        with monkeypatch.context() as crash:  # all is copied, and the record stays
-            crash.setattr(blobs.records, "delete", lambda _: None)
-            Follower(blobs, restore, luc.targets).run()
-        with blobs.protecting():
-            Catalogue(blobs).add("clone", blobs.clone(restore.blob))
-        Catalogue(blobs).remove("copy")
-        for provider in blobs.providers.all:
-            provider.store.delete([blobs.versions.shelf.chunk(restore.graft, 1)])
-        Follower(luc.host(), restore, luc.targets).run()
-        assert content(luc.open("clone")) == content(disk)
+    disk = site.write("monday", SPREAD)
+    restore, blobs = luc.restore(site, site.back_up(disk).id), luc.host()
+    with monkeypatch.context() as crash:  # all is copied, and the record stays
+        crash.setattr(blobs.records, "delete", lambda _: None)
+        Follower(blobs, restore, luc.targets).run()
+    with blobs.protecting():
+        Catalogue(blobs).add("clone", blobs.clone(restore.blob))
+    Catalogue(blobs).remove("copy")
+    for provider in blobs.providers.all:
+        provider.store.delete([blobs.versions.shelf.chunk(restore.graft, 1)])
+    Follower(luc.host(), restore, luc.targets).run()
+    assert content(luc.open("clone")) == content(disk)
 
 
 @contextmanager
