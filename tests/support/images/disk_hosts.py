@@ -442,16 +442,15 @@ class VmHistory:
                 still.enter_context(each._polling)
             for host in others:
                 host.stop()
-            before = {vm: self.models[vm].copy() for vm in self.names}
             self.write()
+            unflushed = [vm for vm in self.names if self.models[vm].now != self.models[vm].loss]
             self.flush()
             if self.chance.random() < 0.3:
                 self.checkpoint()
             for host in others:
                 host.start()
             self.introduce()
-            # The replica of a disk that was not written has missed nothing.
-            for vm in (vm for vm in self.names if self.models[vm].now != before[vm]):
+            for vm in unflushed:  # the other disks' replicas have missed nothing
                 with pytest.raises(Refused, match="no replica was in sync"):
                     others[0].tasks.change(ImageTask(Verb.PROMOTE, vm, fence="fence"))
         self.protect()
