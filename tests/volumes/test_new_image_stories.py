@@ -6,9 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from lucos.api import requests
+from lucos.common.errors import Refused
+from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.ves import VES
+from lucos.environments.workflows.disks import boot_swap
 from lucos.hypervisors.cloud_init import seed_files
-from lucos.model import CloudInit
+from lucos.model import CloudInit, DataDisk
 from lucos.model.ve.edits import Edits
 from support.history.draws import RESTART
 from support.history.scripted import described
@@ -92,6 +95,18 @@ def test_a_file_that_is_refused_stops_no_vm():
     request = requests.Apply(ve, story.do(requests.Plan(ve)).plan, reimage=(VM,))
     assert "b.x" in story.type("apply", request).error
     assert (story.ves(), story.fleet.where(VM)) == (before, story.home)
+
+
+def test_a_refusal_before_the_shutdown_leaves_no_new_data_disk(monkeypatch):
+    async def refuse(*_):
+        raise Refused("a is busy")
+
+    monkeypatch.setattr(boot_swap, "check_ended", refuse)
+    story = Story()
+    ve = changed(story, image="v2", disks=(DataDisk("new", 1),))
+    request = requests.Apply(ve, story.do(requests.Plan(ve)).plan, reimage=(VM,))
+    assert story.type("apply", request).error == "a is busy"
+    assert DISKS.key("new") not in story.luc.registry.records
 
 
 def test_the_new_disk_may_be_smaller():

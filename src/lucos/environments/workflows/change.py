@@ -34,7 +34,7 @@ from lucos.environments.placement import (
 )
 from lucos.environments.protection import check_same_protection
 from lucos.environments.publishing.ports import publish
-from lucos.environments.records.disk_claims import claim, has_disks, let_go, read_disks
+from lucos.environments.records.disk_claims import claim, forget_unused, has_disks, let_go, read_disks
 from lucos.environments.records.undo_log import Undo, note_undo
 from lucos.environments.records.ves import VES, amend, check_same_vms, create, overwrite, revision_of
 from lucos.environments.rename.specs import likely_renames
@@ -332,11 +332,12 @@ async def _with_boot_swaps(
     """Shut the reimaged VMs down. Returns the record that commits their new disks."""
     await publish(ctx, goal, dry_run=True)  # no VM shuts down for a file that is refused
     try:
-        await claim(ctx, goal)
+        new = await claim(ctx, goal)
     except LucError:
         await let_go(ctx, known.name, known.vms)
         raise
     await let_go(ctx, known.name, known.vms)
+    await forget_unused(ctx, known.name, new)
     booting = tuple(vm for vm in change.reimaged if vm in change.added)
     await shut_down(ctx, known, change.reimaged, start_again=bool(booting))
     swaps = await prepare_swaps(ctx, known, dict.fromkeys(change.reimaged, ""))
