@@ -10,6 +10,7 @@ import sys
 import time
 from contextlib import closing
 
+from lucos.common.errors import LucError
 from lucos.images.blobs.maintenance.repair import repair
 from lucos.images.blobs.standby_copies import RATE_BYTES_S
 from lucos.storage.daemon import begin_background
@@ -26,8 +27,12 @@ def main(text: str) -> None:
         copied += size_bytes
         time.sleep(max(0.0, began_s + copied / RATE_BYTES_S - time.monotonic()))
 
-    with closing(settings.open_blobs()) as blobs:
-        done = repair(blobs, pace=pace)
+    try:
+        with closing(settings.open_blobs()) as blobs:
+            done = repair(blobs, pace=pace)
+    except LucError as error:
+        log.error("the repair failed, and is repeated: %s", error.in_full)
+        sys.exit(1)
     log.info("the repair copied %d chunks", done.chunks)
     if lost := len(done.lost) + done.more_lost:
         log.error(
