@@ -4,6 +4,7 @@ from contextlib import closing
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 
 from lucos.api import requests
 from lucos.api.client import Client
@@ -12,6 +13,8 @@ from lucos.hypervisors.simulated.disks import Disks
 from lucos.images.stores.base import StoreFull
 from lucos.model.vm.volume import memory_seal
 from lucos.resources.schedulers.strategies import SchedulerSettings
+from lucos.simulator import agent as simulator
+from lucos.volumes import moves
 from lucos.volumes.settings import QUIET_S, REREAD_S
 from support.history.draws import KINDS, RESTART
 from support.history.scripted import described
@@ -64,6 +67,25 @@ def test_memory_is_restored_twice_and_goes_with_its_checkpoint(reliability):
     story.pass_time(10.0)
     assert not story.holders
     assert [*story.invariants.lineages] == [VM]
+
+
+def test_the_copy_for_a_resume_outlasts_many_short_stalls(monkeypatch):
+    story, local_disk, began_s = Saved(requests.Suspend("a")), moves.local_disk, []
+
+    async def reported(calls, lineage, volume):
+        disk, now_s = await local_disk(calls, lineage, volume), story.luc.simulation.now_s
+        if memory_seal(lineage.name):
+            began_s.append(now_s)
+            if now_s < began_s[0] + 2 * moves.INTERRUPTED_S:
+                return replace(disk, replica="", resyncing=(now_s - began_s[0]) % 60.0 < 10.0)
+        return disk
+
+    monkeypatch.setattr(moves, "local_disk", reported)
+    story.do(requests.Drain(story.home, wait=False))
+    agent = simulator.SimulatedAgent(story.luc, story.home)
+    assert [it.error for it in agent.run(agent.call(requests.Resume("a")))] == [""]
+    assert began_s[-1] - began_s[0] > 2 * moves.INTERRUPTED_S
+    assert story.fleet.where(VM) != story.home
 
 
 def test_memory_is_restored_without_its_host():

@@ -20,7 +20,6 @@ from lucos.actors.disks import ImageTask, LocalDisk, RepairDisk, TakeDisk, Verb
 from lucos.actors.ports import Performed
 from lucos.common.errors import ErrorKind, OperationFailed, Refused
 from lucos.model.vm.durability import replica_wait_s
-from lucos.model.vm.volume import memory_seal
 from lucos.registry.releases import all_upgraded
 from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Lineage, Volume, display_name
@@ -137,7 +136,11 @@ async def _wait_copied(
     seal: str = "",
     interrupted_s: float = 0.0,
 ) -> str:
-    """Returns "" once a replica has the selected volume or its `seal`, or else why the copy has stalled."""
+    """Returns "" once a replica has the selected volume or its `seal`, or else why the copy has stalled.
+
+    With `interrupted_s`, each stall of a running copy may last that long. Otherwise the stalls add up, as a
+    full drive restarts the copy for ever, and the caller has another way.
+    """
     watch, pause_s, idle_s, reported_s = UploadWatch(calls, partial(tell, name)), 0.0, 0.0, world.now_s()
     silence_s = max(patience_s, OUTAGE_S)  # of the disk's own host, whose failover must not wait
     while volume := select(lineage := await watch.read(partial(read_lineage, calls, name))):
@@ -149,7 +152,7 @@ async def _wait_copied(
             reported_s = world.now_s()
             watch.note_progress(volume.hosts[-1])
             tell(name, disk.progress or disk.at_risk or f"copying it to {to or 'another host'}")
-            idle_s = idle_s if seal or memory_seal(name) else 0.0  # a full drive restarts the copy for ever
+            idle_s = 0.0 if interrupted_s else idle_s
             patience_s = max(patience_s, interrupted_s)
         elif disk and not (disk.arriving or disk.left):
             if seal and seal not in disk.seals:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import socket
+import ssl
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
@@ -12,12 +14,13 @@ from threading import Timer
 import pytest
 
 from hostnet.namespaces import ip, machine, within
+from lucos.disks.replicas.protocol import RemoteReplica
 from lucos.images.blobs import Blobs, BlobSettings
 from lucos.images.formats import DiskFile, export_disk
 from lucos.images.stores import FileStore, outages
 from lucos.images.stores.chunk_server import ChunkServer, store_handlers
 from lucos.images.stores.remote import RemoteStore
-from lucos.images.stores.wire import Certificates, Timeouts
+from lucos.images.stores.wire import Certificates, Dialler, Timeouts
 from lucos.lab.processes import wait_until
 from lucos.storage.library import Library
 
@@ -52,6 +55,10 @@ class Link:
 
     def cut(self) -> None:
         self.shape(1, queue="1")
+
+    def listen(self) -> socket.socket:
+        with within(self._server):
+            return self._stack.enter_context(socket.create_server((SERVER, 0)))
 
     def store(self, name: str, timeouts: Timeouts) -> RemoteStore:
         files = self._stack.enter_context(closing(FileStore(self._folder / name)))
@@ -91,6 +98,21 @@ def test_a_write_may_last_longer_than_its_timeout(link: Link) -> None:
     store = link.store("x", Timeouts(stalled_s=2.0, dead_s=60.0))
     store.put([("large", os.urandom(2 * MIB))])
     assert [*store.list()] == [("large", 2 * MIB)]
+
+
+def test_a_replica_waits_for_a_handshake_as_for_any_answer(link: Link, tmp_path: Path) -> None:
+    tls, listener = certificates(tmp_path), link.listen()
+
+    def greet() -> None:
+        tls.load(ssl.Purpose.CLIENT_AUTH).wrap_socket(listener.accept()[0], server_side=True).close()
+
+    (late := Timer(3 * BRIEF.connect_s, greet)).start()
+    with (
+        closing(Dialler(*listener.getsockname(), tls, BRIEF)) as dialler,
+        closing(RemoteReplica(dialler, "any").connect()) as connection,
+    ):
+        late.join()
+        assert connection.sock.version() == "TLSv1.3"
 
 
 @pytest.mark.parametrize(

@@ -196,7 +196,8 @@ class RemoteReplica:
         self.id = replica
 
     def connect(self, route: int = 0) -> Connection:
-        connection = self._dialler.connect(route)
+        # On a full link, one lost packet delays a handshake by seconds. Its failure ends the whole session.
+        connection = self._dialler.connect(route, handshake_s=DEAD_S)
         connection.set_timeout(STALLED_S)
         connection.watch(True, DEAD_S)
         return connection

@@ -379,13 +379,15 @@ class Dialler:
             connection.close()
         return None
 
-    def connect(self, route: int = 0) -> Connection:
+    def connect(self, route: int = 0, handshake_s: float = 0.0) -> Connection:
         """Open a new connection, which the caller closes. Raises `OSError`.
 
         A `route` must come from the other host, as release 0.4.0 knows none.
+        `handshake_s` extends the timeout once that host has accepted the connection.
         """
         sock = socket.create_connection(self._address, self._timeouts.connect_s)
         try:
+            sock.settimeout(max(handshake_s, self._timeouts.connect_s))
             if route:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 sock.sendall(ROUTE.pack(ROUTED, route))
