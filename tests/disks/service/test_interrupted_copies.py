@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing, suppress
 from math import inf
 from pathlib import Path
 from random import Random
-from threading import Thread
+from threading import Event, Thread
 
 import pytest
 
@@ -211,6 +211,28 @@ def test_the_first_sync_of_a_replica_resumes(story: Story, monkeypatch: pytest.M
     assert story.h1.replica("a") == "h2"
     story.migrate()
     assert story.cable.carried_bytes < 1.3 * SIZE
+
+
+def test_a_resumed_copy_shows_progress_and_stays_open_while_a_batch_arrives(story, monkeypatch) -> None:
+    read_batch, arrived = session._read_batch, Event()
+
+    def slowly(connection, size_bytes, read_bytes):
+        assert arrived.wait(PATIENCE_S)
+        return read_batch(connection, size_bytes, read_bytes)
+
+    story.h1.peers.know([story.cable.peer])
+    story.h1.durability.replicate("a", VM, "base", True)
+    primary, replicas = story.h1.disks.replication.primaries["a"], story.h2.disks.replication.secondaries
+    wait_until(lambda: primary.risk.startswith("h2 "), PATIENCE_S, "the outage")
+    monkeypatch.setattr(session, "_read_batch", slowly)
+    story.cable.limit_bytes = inf
+    try:
+        wait_until(lambda: not replicas.is_resting(*story.copies()), PATIENCE_S, "a batch")
+        wait_until(lambda: primary.risk.startswith("copying it to h2"), PATIENCE_S, "progress")
+        assert primary.seals_under_way
+    finally:
+        arrived.set()
+    assert story.h1.replica("a") == "h2"
 
 
 class AbortedMigrations(VmHistory):

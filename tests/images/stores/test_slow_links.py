@@ -10,18 +10,22 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
 from threading import Timer
+from types import SimpleNamespace
 
 import pytest
 
 from hostnet.namespaces import ip, machine, within
-from lucos.disks.replicas.protocol import RemoteReplica
+from lucos.common.connections import tcp_info
+from lucos.disks.replicas import protocol
+from lucos.disks.replicas.link import Link as ReplicaLink
+from lucos.disks.replicas.protocol import Opened, RemoteReplica
 from lucos.images.blobs import Blobs, BlobSettings
 from lucos.images.formats import DiskFile, export_disk
 from lucos.images.stores import FileStore, outages
 from lucos.images.stores.chunk_server import ChunkServer, store_handlers
 from lucos.images.stores.remote import RemoteStore
-from lucos.images.stores.wire import Certificates, Dialler, Timeouts
-from lucos.lab.processes import wait_until
+from lucos.images.stores.wire import Certificates, Connection, Dialler, Timeouts
+from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.storage.library import Library
 
 pytestmark = pytest.mark.lab
@@ -113,6 +117,31 @@ def test_a_replica_waits_for_a_handshake_as_for_any_answer(link: Link, tmp_path:
     ):
         late.join()
         assert connection.sock.version() == "TLSv1.3"
+
+
+def test_a_resync_outlasts_lost_packets_but_not_a_dead_host(link: Link, monkeypatch) -> None:
+    """A queue of 1 KiB passes the kernel's probes, and drops each full packet."""
+    monkeypatch.setattr(protocol, "DEAD_S", 2.0)
+    listener = link.listen()
+    dialler = Dialler(*listener.getsockname(), None, BRIEF)
+    monkeypatch.setattr(RemoteReplica, "open", lambda *_: Opened(b""))
+    with (
+        closing(dialler),
+        closing(session := ReplicaLink(RemoteReplica(dialler, "any"), SimpleNamespace(session="1"))),
+        closing(copying := session.borrow()),
+        listener.accept()[0],
+        listener.accept()[0] as far,
+    ):
+        link.shape(1000, queue="1k")
+        copying.sock.sendall(bytes(4096))
+        wait_until(lambda: tcp_info(copying.sock).last_ack_recv_ms > 3000, PATIENCE_S, "the silence")
+        session.keep_alive()
+        assert copying.is_connected()
+        link.shape(1000)
+        assert Connection(far, PATIENCE_S).read(4096) == bytes(4096)
+        link.cut()
+        with pytest.raises(ConnectionError, match="does not answer"):
+            wait_until(session.keep_alive, PATIENCE_S, "the host's death")
 
 
 @pytest.mark.parametrize(

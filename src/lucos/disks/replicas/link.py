@@ -2,6 +2,9 @@
 
 Changes go in numbered batches, which the other host applies in order, whichever connection brings them. So a
 flush, or the bulk of a resync, has a connection of its own and does not hold up the guest's writes.
+
+Until the replica is in sync, no guest waits for these other connections. They then outlast the packet losses of
+a full link, and only the connection of the guest's writes tells whether the host is dead.
 """
 
 from __future__ import annotations
@@ -14,9 +17,17 @@ from time import monotonic
 
 import msgspec
 
+from lucos.common.retries import Attempts, retry
 from lucos.disks.nbd.core.channel import Channel, channel_of, send_some
 from lucos.disks.nbd.core.library import CHANGES_MAX_BYTES
-from lucos.disks.replicas.protocol import After, BlockRead, Opening, RemoteReplica
+from lucos.disks.replicas.protocol import (
+    COPY_SILENT_S,
+    After,
+    BlockRead,
+    Opening,
+    RemoteReplica,
+    limit_silence,
+)
 from lucos.images.stores.base import Data
 from lucos.images.stores.wire import Connection, Op
 
@@ -40,10 +51,11 @@ class Link:
         self._remote = remote
         self._key = f"{remote.id}-{opening.session}"
         self._connections: set[Connection] = set()
+        self._copying: set[Connection] = set()  # those of them that were borrowed during the resync
         self._spare: deque[Connection] = deque()
         self.broken = self.in_sync = False
         self.opened = remote.open(opening)
-        self._stream = self.borrow()
+        self._stream = self._connect()
         self.root = self.opened.root
         self.replay_bytes = 0
         """What is left to send while the replica gets older seals, and therefore no changes of the guest."""
@@ -66,6 +78,9 @@ class Link:
             self._stream_batch()
 
     def keep_alive(self) -> None:
+        """Raises `OSError` if the host has not answered the kernel's probes."""
+        if not self._stream.is_connected():
+            raise ConnectionError("it does not answer")
         if monotonic() - self._stream.used_s > IDLE_S:
             self._stream_batch()
 
@@ -139,14 +154,21 @@ class Link:
 
     def borrow(self) -> Connection:
         """A connection for the caller alone, until it is given back or discarded."""
-        if connection := self._take_spare():
-            return connection
-        connection = self._remote.connect(self.opened.route)
-        self._connections.add(connection)
-        if self.broken:
-            self.discard(connection)
-            raise ConnectionError("the session has ended")
+        if self.in_sync:
+            return self._take_spare() or self._connect()
+        attempts = Attempts(0.0, COPY_SILENT_S)
+        connection = self._take_spare() or retry(self._connect, TimeoutError, attempts)
+        self._copying.add(connection)
+        limit_silence(connection, copying=True)
         return connection
+
+    def _connect(self) -> Connection:
+        if not self.broken:
+            self._connections.add(connection := self._remote.connect(self.opened.route))
+            if not self.broken:  # else `cut` may have missed it
+                return connection
+            self.discard(connection)
+        raise ConnectionError("the session has ended")
 
     def _take_spare(self) -> Connection | None:
         with suppress(IndexError):
@@ -156,6 +178,9 @@ class Link:
         return None
 
     def give_back(self, connection: Connection) -> None:
+        if connection in self._copying:
+            self._copying.discard(connection)
+            limit_silence(connection)
         connection.used_s = monotonic()
         self._spare.append(connection)
         if self.broken:
@@ -163,6 +188,7 @@ class Link:
 
     def discard(self, connection: Connection) -> None:
         self._connections.discard(connection)
+        self._copying.discard(connection)
         connection.close()
 
     def cut(self) -> None:

@@ -275,7 +275,7 @@ class Primary:
     @property
     def progress(self) -> str:
         """The progress of a resync, as text for users; "" if none runs."""
-        coming = [each for each in self._replicas if each.link and not each.in_sync and not each.failures]
+        coming = [each for each in self._replicas if _advances(each) and not each.in_sync]
         best = min(coming, key=lambda follower: follower.left_bytes, default=None)
         return f"copying it to {best.node}: {amount(best.left_bytes)} left" if best else ""
 
@@ -362,8 +362,8 @@ class Primary:
     @property
     def seals_under_way(self) -> bool:
         """Whether a replica that gets the seals is about to be in sync."""
-        syncing = (it for it in self._replicas if not it.noted and not it.failures)
-        return any(it.link or (it.awaited and self._patience_s() > 0.0) for it in syncing)
+        syncing, waiting = (it for it in self._replicas if not it.noted), self._patience_s() > 0.0
+        return any(_advances(it) or (it.awaited and waiting and not it.failures) for it in syncing)
 
     # --- Moves ------------------------------------------------------------------------------------------
 
@@ -860,6 +860,11 @@ class Primary:
 def _drop(follower: Follower) -> None:
     with suppress(*FAILURES):  # that host also finds out by itself
         follower.remote.drop()
+
+
+def _advances(follower: Follower) -> bool:
+    """On a full link, a new session may take minutes until the flush that clears the `failures`."""
+    return follower.link is not None and follower.failures < (1 if follower.refusals else FAILURES_MAX)
 
 
 def _is_interrupted(follower: Follower) -> bool:

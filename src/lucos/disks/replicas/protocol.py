@@ -24,6 +24,8 @@ STALLED_S, FLUSH_MAX_S = 20.0, 600.0
 """How long a guest waits for the other host's drive, and how long any other flush may take."""
 DEAD_S = 8.0
 """Timeout after which a silent replica host counts as dead."""
+COPY_SILENT_S = 120.0
+"""How long a connection of a resync may be silent. On a full link, TCP doubles its pause after each loss."""
 RESUME_MIN_S, RESUME_MAX_S = 3600.0, 86_400.0
 """An interrupted copy is kept for as long as it has taken, within these bounds."""
 OPENED = b"replica with seals\0"
@@ -187,6 +189,11 @@ def number_of(replica: str) -> int:
     return int(replica or "0", 16)
 
 
+def limit_silence(connection: Connection, *, copying: bool = False) -> None:
+    connection.set_timeout(COPY_SILENT_S if copying else STALLED_S)
+    connection.watch(True, COPY_SILENT_S if copying else DEAD_S)
+
+
 class RemoteReplica:
     """A replica on another host. Calls raise `OSError`, `LucError`, and `NoObject` if it is not there."""
 
@@ -198,8 +205,7 @@ class RemoteReplica:
     def connect(self, route: int = 0) -> Connection:
         # On a full link, one lost packet delays a handshake by seconds. Its failure ends the whole session.
         connection = self._dialler.connect(route, handshake_s=DEAD_S)
-        connection.set_timeout(STALLED_S)
-        connection.watch(True, DEAD_S)
+        limit_silence(connection)
         return connection
 
     def open(self, opening: Opening) -> Opened:

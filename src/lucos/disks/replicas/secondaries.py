@@ -685,7 +685,7 @@ class Secondaries:
 
     def _is_silent(self, replica: str) -> bool:
         session = self._sessions.get(replica)
-        return session is None or monotonic() - session.used_s > SILENT_S
+        return session is None or (monotonic() - session.used_s > SILENT_S and not session.is_receiving)
 
     @contextmanager
     def _alone(

@@ -116,6 +116,11 @@ class Session:
         return last._replace(offset=primary.number + 1, payload_bytes=rest.size_bytes), rest
 
     @property
+    def is_receiving(self) -> bool:
+        """On a full link, one batch may take minutes. Its connection limits its silence."""
+        return bool(self.arriving) and not self._ended
+
+    @property
     def _last_applied(self) -> int:
         return max(self._applied, int(self._served.number))
 

@@ -274,6 +274,13 @@ class Connection:
         poll.register(self.sock, select.POLLIN)
         return not poll.poll(0)
 
+    def is_connected(self) -> bool:
+        """False once the kernel has given the connection up."""
+        try:
+            return bool(self.sock.getpeername())
+        except OSError:
+            return False
+
     def watch(self, on: bool, dead_s: float = 0.0) -> None:
         """Switch TCP keepalive probes, one per second, on or off.
 
