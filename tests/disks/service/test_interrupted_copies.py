@@ -264,7 +264,7 @@ def test_a_flush_waits_for_a_batch_that_is_still_arriving(story, monkeypatch) ->
         return read_batch(connection, size_bytes, read_bytes)
 
     monkeypatch.setattr(session, "_read_batch", slowly)
-    monkeypatch.setattr(session, "STALLED_S", 0.75)
+    monkeypatch.setattr(session, "COPY_SILENT_S", 1.5)
     story.cable.limit_bytes = inf
     story.copy_until("in sync")
     assert story.cable.carried_bytes < SIZE + chunk_copy.BATCH_BYTES, "a batch was sent twice"

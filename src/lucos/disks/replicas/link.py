@@ -3,8 +3,8 @@
 Changes go in numbered batches, which the other host applies in order, whichever connection brings them. So a
 flush, or the bulk of a resync, has a connection of its own and does not hold up the guest's writes.
 
-Until the replica is in sync, no guest waits for these other connections. They then outlast the packet losses of
-a full link, and only the connection of the guest's writes tells whether the host is dead.
+Until the replica is in sync, those other connections outlast the packet losses of a full link. The connection
+of the guest's writes keeps its short timeouts: it limits the guest's wait, and detects a dead host.
 """
 
 from __future__ import annotations

@@ -19,8 +19,8 @@ from lucos.disks.mirrors.secondary import Secondary
 from lucos.disks.nbd.core import channel, library
 from lucos.disks.replicas.protocol import (
     CHANGE,
+    COPY_SILENT_S,
     DRIVE_REFUSES,
-    STALLED_S,
     After,
     Kind,
     Rebase,
@@ -65,7 +65,7 @@ class Session:
             while not self._ended and self._last_applied != number - 1:
                 self._stop_core.value = True  # so that it wakes this thread
                 # Each batch that is applied wakes it. The connection of one that arrives limits its silence.
-                if not self._changed.wait(2 * STALLED_S) and self._last_applied + 1 not in self.arriving:
+                if not self._changed.wait(COPY_SILENT_S) and self._last_applied + 1 not in self.arriving:
                     self.fail("a batch never came")
             self._check()
             try:
