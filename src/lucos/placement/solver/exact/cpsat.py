@@ -166,7 +166,14 @@ class Model:
             setattr(parameters, name, value)
         solver = cp.SolveWrapper()
         solver.set_parameters(parameters)
-        response = solver.solve(self.proto)  # type: ignore[no-untyped-call]
+        try:
+            response = solver.solve(self.proto)  # type: ignore[no-untyped-call]
+        except IndexError:
+            # Presolve raises this when it cannot adapt a hint to a reduced domain (OR-Tools issue 5288).
+            if not self.proto.has_solution_hint():
+                raise
+            self.proto.clear_solution_hint()
+            return self.solve(effort, **options)
         status = _STATUS[response.status]
         return Answer(
             status,
