@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from lucos.actors import WireError, decode_frame, encode_frame
 from lucos.overlay import Member, MembershipSettings, Status, merge
+from lucos.overlay.messages import SwimExchange
 from lucos.overlay.ring import Ring, ring_position
 from lucos.overlay.swim.member_table import MemberTable
 
@@ -20,6 +23,12 @@ MEMBERS = st.builds(
     status=st.sampled_from(Status),
     tags=st.dictionaries(st.sampled_from("ab"), st.sampled_from("xy")),
 )
+
+
+def test_a_record_that_no_incarnation_could_refute_is_refused() -> None:
+    record = Member("n", "10.0.0.1", 7410, 7411, incarnation=2**64 - 1, status=Status.DEAD)
+    with pytest.raises(WireError, match="Expected `int` <="):
+        decode_frame(encode_frame("n/membership", "m/membership", SwimExchange((record,), reply=False)))
 
 
 @given(MEMBERS, MEMBERS)

@@ -41,6 +41,8 @@ class Coordinate(msgspec.Struct, frozen=True, array_like=True):
 
 
 _Port = Annotated[int, msgspec.Meta(ge=0, le=65535)]
+# The bound leaves room to refute a record with the next incarnation.
+_Incarnation = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 _Name = Annotated[str, msgspec.Meta(pattern=r"^[^/@\s]+(?!\n)$", max_length=255)]
 # Simulations use host names as addresses.
 _Place = Annotated[str, msgspec.Meta(pattern=r"^[0-9A-Za-z:][0-9A-Za-z.:%_-]*(?!\n)$", max_length=255)]
@@ -58,7 +60,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     transport_port: _Port
     membership_port: _Port
     site: str = ""
-    incarnation: int = 0
+    incarnation: _Incarnation = 0
     status: Status = Status.ALIVE
     tags: dict[str, str] = {}
     rtt_s: float = 0.0
