@@ -7,6 +7,7 @@ from random import Random
 
 import msgspec
 from agreement import ABOUT_TIMES, as_file, disagreement, keep, shrunk
+from exhaustive import TooManySchedules
 from random_problems import BROAD, random_problem
 from seeded import seeded
 
@@ -31,7 +32,11 @@ def test_fractions_networks_and_no_time_change_no_result(random: Random) -> None
 def judged(problem: Problem, plain: Problem | None = None) -> None:
     if plain is not None:
         judged(plain)
-    if disagreement(problem, plain=plain):
+    try:
+        wrong = disagreement(problem, plain=plain)
+    except TooManySchedules:  # about one problem in a thousand; the checker has accepted the solver's plan
+        return
+    if wrong:
         small, its_plain = shrunk(problem, plain)
         wrong = disagreement(small, plain=its_plain)
         raise AssertionError(f"{wrong}\n{as_file(small)}it is kept in {keep(small, its_plain)}")

@@ -41,7 +41,6 @@ def disagreement(problem: Problem, *, plain: Problem | None = None) -> str:
     `plain` is the same problem as the reference understands it: with whole amounts, without a network and
     with times above 0. Then only what does not depend on times is compared.
     """
-    expected = judge(plain or problem, objectives_of(problem))
     try:
         solution = solve(problem, BUDGET)
     except Exception as error:
@@ -50,6 +49,7 @@ def disagreement(problem: Problem, *, plain: Problem | None = None) -> str:
         return "the checker refused a plan of the solver"
     if solution.solved and (faults := check(problem, solution.plan)):
         return f"the plan does not hold: {faults[0]}"
+    expected = judge(plain or problem, objectives_of(problem))
     if not expected.allowed:
         return _unless(solution, Status.INFEASIBLE)
     if expected.values is None:

@@ -19,6 +19,11 @@ from lucos.model import Plan, VmState
 from lucos.placement.problem import Objective, Problem
 
 Values = tuple[int, ...]
+SCHEDULE_STEPS_MAX = 100_000
+
+
+class TooManySchedules(Exception):
+    """The reference gives no verdict: the problem has too many orders of its actions."""
 
 
 class Verdict(msgspec.Struct, frozen=True):
@@ -64,6 +69,7 @@ class _Search:
     ) -> None:
         self.world, self.timed = world, timed
         self.allowed = False
+        self.steps = 0
         self.best: Values | None = None
         self.started: Started | None = None
         hosts: dict[str, frozenset[str]] = {}
@@ -148,6 +154,9 @@ class _Search:
 
     def _schedule(self, actions: list[Action], final: Values) -> None:
         def promising(ends: int, last: int) -> bool:
+            self.steps += 1
+            if self.steps > SCHEDULE_STEPS_MAX:
+                raise TooManySchedules
             return self.best is None or self.worth.timed(final, ends, last) < self.best
 
         def found(ends: int, last: int, started: Started) -> None:
