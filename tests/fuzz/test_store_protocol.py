@@ -47,10 +47,10 @@ class Disks:
     def freeze(self, disk: str, brief: bool, replica: str) -> Frozen:
         raise StoreFailed(f"no disk {disk}")
 
-    def release(self, disk: str, replica: str = "") -> None:
+    def release(self, disk: str, *_: object) -> None:
         assert DISK_NAME.fullmatch(disk)
 
-    thaw = release
+    thaw = lend = read_layers = read_bitmaps = release
 
     def rename(self, former: str, disk: str, label: Label) -> dict[str, bytes]:
         assert DISK_NAME.fullmatch(former)
