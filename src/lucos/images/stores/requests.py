@@ -31,17 +31,10 @@ _PAYLOAD_BYTES: dict[int, int] = {
     Op.DISK_CANCEL: WORDS_BYTES,
 }
 """The payload size limit of each operation."""
-_OF_DISKS = frozenset(
-    (Op.DISK_EXPECT, Op.DISK_CANCEL, Op.DISK_READ, Op.DISK_FREEZE, Op.DISK_RELEASE, Op.LIBVIRT, Op.MEMORY)
-) | {
-    Op.JOURNAL_READ,
-    Op.DISK_RENAME,
-    Op.DISK_THAW,
-    Op.DISK_LAYERS,
-    Op.DISK_BITMAPS,
-    Op.SEAL_READ,
-    *_OF_REPLICAS,
-}
+_OF_IMAGES = frozenset(
+    (Op.PUT, Op.PUT_END, Op.CREATE, Op.GET, Op.HAS, Op.LIST, Op.DELETE, Op.RENAME, Op.FREE)
+) | {Op.PEER_READ, Op.PEER_NEWS}
+"""The key of every other operation is the name of a disk."""
 # They name folders here. A dot would lead to the files beside another disk.
 DISK_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,127}")
 
@@ -57,7 +50,7 @@ def check_request(frame: Frame) -> None:
         raise InvalidRequest(f"there is no operation {frame.code}")
     if frame.payload_bytes > most:
         raise InvalidRequest(f"{Op(frame.code).name} with {frame.payload_bytes} bytes")
-    if frame.code in _OF_DISKS and not DISK_NAME.fullmatch(frame.key):
+    if frame.code not in _OF_IMAGES and not DISK_NAME.fullmatch(frame.key):
         raise InvalidRequest(f"{frame.key[:200]!r} is not the name of a disk")
     if frame.code == Op.DISK_READ and (frame.size_bytes > READ_BYTES or frame.offset >= 2**62):
         raise InvalidRequest(f"{frame.size_bytes} bytes of a disk from {frame.offset} on")
