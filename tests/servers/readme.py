@@ -29,6 +29,8 @@ from support.stock_debian import (
 
 _SCRIPT = f"""
 for groups in /sys/fs/cgroup/ /sys/fs/cgroup/*/; do mount -o remount,bind,rw $groups 2>/dev/null || true; done
+# A container has no loop devices, on which the tests of pools make their drives.
+mknod /dev/loop-control c 10 237; for number in $(seq 0 63); do mknod /dev/loop$number b 7 $number; done
 update-ca-certificates >/dev/null; apt-get update -qq; {INSTALL} make >/dev/null
 cd /srv/luc
 """
