@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import subprocess
 import tempfile
 from collections.abc import Callable
@@ -27,13 +28,15 @@ def cached(build: Callable[[Path, Callable[..., str]], None]) -> Callable[[], Pa
     def made() -> Path:
         recipe = getsource(build) + Path(__file__).read_text()
         path = CACHE / f"{build.__name__}-{sha256(recipe.encode()).hexdigest()[:12]}"
-        if not path.exists():
-            CACHE.mkdir(parents=True, exist_ok=True)
-            with tempfile.TemporaryDirectory(dir=CACHE) as name:
-                work = Path(name)
-                work.chmod(0o755)
-                build(work, partial(_sh, work))
-                (work / "made").rename(path)
+        CACHE.mkdir(parents=True, exist_ok=True)
+        with (CACHE / f"{build.__name__}.lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)  # suites run side by side
+            if not path.exists():
+                with tempfile.TemporaryDirectory(dir=CACHE) as name:
+                    work = Path(name)
+                    work.chmod(0o755)
+                    build(work, partial(_sh, work))
+                    (work / "made").rename(path)
         return path
 
     return made
