@@ -323,12 +323,13 @@ DISK_TROUBLE = "paused for its disk: "
 class DomainChanged(Message, frozen=True):
     """A VM of this host changed by itself or by a call.
 
-    `change`: started, incoming, arrived (a migration came in and runs), left (migrated away), stopped,
+    `change`: started, incoming, arrived (a migration came in), left (migrated away), stopped,
     crashed, paused, resumed, suspended, rebooted, migration-failed, connection-lost, connection-restored
     (the last two with an empty `vm`: the hypervisor itself went away or came back). `detail` says why, where
     that is known: `SWITCHED_OFF` for a guest that stopped by itself. A guest that does not come up is stuck,
     and unstuck when it recovers. `DISK_FAILED` and `DISK_RECOVERED` come once, however often a VM retries.
-    The `cause` of a guest that is stuck in a panic is `ErrorKind.KERNEL_PANIC`.
+    The `cause` of a guest that is stuck in a panic is `ErrorKind.KERNEL_PANIC`. A VM that has
+    arrived runs, unless it is `paused`.
     """
 
     vm: str
@@ -336,6 +337,7 @@ class DomainChanged(Message, frozen=True):
     detail: str = ""
     spec: VmSpec | None = None
     cause: ErrorKind = ErrorKind.NONE
+    paused: bool = False
 
 
 # --- Registry -----------------------------------------------------------------------------------

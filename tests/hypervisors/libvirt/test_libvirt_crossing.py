@@ -192,6 +192,7 @@ def test_a_paused_guest_crosses_there_and_back_without_running(play):
             await cells.decide(target, target)
             sample = (await client.sample(target))[VM]
             assert (sample.state, sample.spec.generation_id) == (VmState.PAUSED, generation_id)
+            assert [it.paused for it in cells.changes[target] if it.change == "arrived"] == [True]
         await client.done(Unpause(VM, "h1"), "h1")
         await cells.more_flushes()
 

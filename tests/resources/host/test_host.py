@@ -9,7 +9,7 @@ from host_stories import Story
 from msgspec.structs import replace
 
 from lucos.actors import Message, address
-from lucos.actors.ports import SetSpec, SetWorkload
+from lucos.actors.ports import HYPERVISOR, DomainChanged, SetSpec, SetWorkload
 from lucos.hypervisors.simulated.adapter import SimulatedHypervisor
 from lucos.model import Boot, Kill, Migrate, Pause, Resources, Resume, Shutdown, Suspend, Unpause, VmState
 from lucos.resources.messages import HOST, Execute, Reserve, SetDraining, Unreserve
@@ -33,6 +33,14 @@ def test_a_vm_is_booted_paused_unpaused_suspended_resumed_and_shut_down(story: S
     assert story.where(vm) == story.vms_of("h1") == []
     verbs = ["boot", "pause", "unpause", "suspend", "resume", "shutdown"]
     assert story.kinds(vm) == [f"vm.{verb}" for verb in verbs]
+
+
+def test_a_vm_that_arrives_paused_is_never_shown_as_running(story: Story) -> None:
+    vm = story.boot("a", "h1")
+    assert story.order("h1", Pause(vm, "h1")).ok
+    arrival = DomainChanged(vm, "arrived", "lyon", story.luc.fleet.lives(vm)[0].spec, paused=True)
+    story.luc.simulation.nodes["h1"].deliver(HOST, address("h1", HYPERVISOR), arrival)
+    assert [i.state for i in story.snapshot("h1").instances] == [VmState.PAUSED]
 
 
 def test_a_vm_that_gets_a_lease_is_never_frozen_however_long_that_takes(

@@ -374,4 +374,5 @@ class Host:
     ) -> None:
         self.changed(domain)
         if self.up and self.listener is not None:
-            self.listener(DomainChanged(domain.spec.id, change, detail, domain.spec, cause))
+            paused = change == "arrived" and domain.state is VmState.PAUSED
+            self.listener(DomainChanged(domain.spec.id, change, detail, domain.spec, cause, paused))

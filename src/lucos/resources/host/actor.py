@@ -353,7 +353,7 @@ class Host(Actor):
         match message.change:
             case "arrived":
                 self._flights.departed.pop(vm, None)
-                self._inventory.arrived(vm, message.spec, self.world.now_s())
+                self._inventory.arrived(vm, message.spec, self.world.now_s(), paused=message.paused)
             case "left" | "stopped" | "crashed" as how:
                 reported = how == "left" or (vm in self._flights and self._flights[vm].what in _ENDINGS)
                 self._leases.ended(vm, "" if reported else silent or how)

@@ -355,7 +355,7 @@ class Inventory:
             spec = replace(sample.spec, workload=workload)
             self._samples[vm] = replace(sample, spec=spec, workload=workload)
 
-    def arrived(self, vm: str, spec: VmSpec | None, now_s: float) -> None:
+    def arrived(self, vm: str, spec: VmSpec | None, now_s: float, *, paused: bool) -> None:
         """Record a VM's arrival by migration, with the demand that its source measured."""
         self._sum = self._traits = None
         reservation = self.reservations.pop(vm, None)
@@ -364,7 +364,7 @@ class Inventory:
             self.drive.arrived(vm, reservation.disk_mib, reservation.pool_mib)
             spec = spec or reservation.spec
         if spec is not None:
-            self._samples[vm] = VmSample(spec, VmState.RUNNING)
+            self._samples[vm] = VmSample(spec, VmState.PAUSED if paused else VmState.RUNNING)
             self._learnt_s[vm] = now_s
 
     def never_came(self, vm: str, now_s: float) -> None:

@@ -183,7 +183,7 @@ class Crossings:
                 except Refused as error:  # unlike the refusal of `check_release`, this one passes
                     raise OperationFailed(error.message, hint=error.hint) from None
             if self.holds.by_vm.pop(vm, None) and crossing.source and not cold:
-                self._publish(DomainChanged(vm, "arrived", crossing.source, spec))
+                self._publish(DomainChanged(vm, "arrived", crossing.source, spec, paused=crossing.paused))
         await self.holds.save(vm)
 
     async def abort(self, vm: str, why: str = _ABORTED) -> None:
