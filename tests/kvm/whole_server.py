@@ -81,7 +81,7 @@ class Server:
         command = self.rack.outside(*_SLOW_CLOCK, "qemu-system-x86_64", *words, "-device", "virtio-rng-pci")
         with self._files.with_suffix(".log").open("wb") as log:
             self._qemu = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        self._log_in(self._qemu)
+        self._log_in()
         Thread(target=_hang_up, args=(self._qemu, self._login), daemon=True).start()
         self.sh("systemctl is-system-running --wait || true")
 
@@ -89,12 +89,12 @@ class Server:
         folder = self.rack.folder
         return {"kernel": folder / "vmlinuz", "initrd": folder / "initrd.img", "append": command_line}
 
-    def _log_in(self, qemu: subprocess.Popen[bytes]) -> None:
+    def _log_in(self) -> None:
         """Open the one ssh connection that all commands share."""
         socket, until_s = self._files.with_suffix(".ssh"), time.monotonic() + PATIENCE_S
         socket.unlink(missing_ok=True)
         while not socket.exists():
-            assert qemu.poll() is None, self._files.with_suffix(".log").read_text()
+            self._check_emulator()
             assert time.monotonic() < until_s, self.console.read_text()[-3000:]
             if self._login is None or self._login.poll() is not None:
                 self._login = subprocess.Popen(self._ssh("-MN"), stdin=subprocess.DEVNULL)
@@ -119,7 +119,10 @@ class Server:
 
     def _check_emulator(self) -> None:
         assert self._qemu
-        assert self._qemu.poll() is None, self._files.with_suffix(".log").read_text()
+        if (status := self._qemu.poll()) is not None:  # 0 if the server has reset itself
+            log = self._files.with_suffix(".log").read_text()
+            console = self.console.read_text(errors="replace")[-6000:] if self.console.exists() else ""
+            raise AssertionError(f"the emulator of {self.name} ended with status {status}\n{console}\n{log}")
 
     def forward(self, near: Path, far: Path) -> None:
         """Have a socket of this machine lead to one of the server, until its power is cut."""
