@@ -95,7 +95,9 @@ def test_a_source_without_a_valid_signature_is_refused(luc, www):
     luc.machines["h2"].sh(f"sed -i 's/]/ trusted=yes]/' {SOURCE}")
     assert "does not authenticate" in luc.refused("h2", "cluster upgrade")
     luc.machines["h2"].sh(f"sed -i 's/ trusted=yes//' {SOURCE}")
+    later_s = signed.stat().st_mtime + 1  # HTTP dates have whole seconds, and apt has kept the changed file
     signed.write_text(text)
+    os.utime(signed, (later_s, later_s))
 
 
 def test_one_interrupted_download_upgrades_all_hosts(luc, next_version):
