@@ -83,9 +83,13 @@ def static_mask(arrays: Arrays, rules: list[Allow], online: Mask) -> Mask:
     return np.asarray(mask)
 
 
-def leavers(state: Assignment, cost: Amounts, unit: int = 1) -> Leavers:
-    """The VMs that must leave their hosts in the current assignment."""
+def leavers(state: Assignment, cost: Amounts, unit: int = 1, *, boots: bool = False) -> Leavers:
+    """The VMs that must leave their hosts in the current assignment.
+
+    With `boots`, an offline host counts as a destination. A bound needs that, as a plan may boot the host.
+    """
     arrays, place = state.arrays, state.place
+    hosts = ~arrays.closed if boots else state.online
     forced = np.zeros(len(arrays.vms), dtype=np.bool_)
     there = np.flatnonzero(place >= 0)
     forced[there] = arrays.closed[place[there]] | ~state.online[place[there]]
@@ -100,18 +104,28 @@ def leavers(state: Assignment, cost: Amounts, unit: int = 1) -> Leavers:
         clashing.setdefault(node, []).append(apart)
     over = np.flatnonzero((load > state.capacity).any(axis=1))
     troubled = sorted({*(int(node) for node in over), *clashing})
-    covers = tuple(_cover(state, n, load[n], (cost, unit), forced, clashing.get(n, [])) for n in troubled)
-    return Leavers(np.flatnonzero(forced).astype(np.int32), covers)
+    covers = []
+    for node in troubled:
+        here = {vm: _can_leave(state, vm, node, hosts) for vm in state.guests[node] if not forced[vm]}
+        covers.append(_cover(state, node, load[node], (cost, unit), here, clashing.get(node, [])))
+    return Leavers(np.flatnonzero(forced).astype(np.int32), tuple(covers))
 
 
 def _cover(
-    state: Assignment, node: int, load: Amounts, costs: tuple[Amounts, int], forced: Mask, rules: list[Apart]
+    state: Assignment,
+    node: int,
+    load: Amounts,
+    costs: tuple[Amounts, int],
+    here: dict[int, bool],
+    rules: list[Apart],
 ) -> tuple[int, Ints, Cover]:
-    """The cheapest set of VMs to leave one host, including VMs that conflict with an immovable VM."""
+    """The cheapest set of VMs to leave one host, including VMs that conflict with an immovable VM.
+
+    `here` says for each VM of the host whether the VM can leave.
+    """
     arrays = state.arrays
     cost, unit = costs
-    here = [vm for vm in state.guests[node] if not forced[vm]]
-    movable = ints([vm for vm in here if _can_leave(state, vm, node)])
+    movable = ints([vm for vm, can_leave in here.items() if can_leave])
     at = {int(vm): i for i, vm in enumerate(movable)}
     clashes, must = [], np.zeros(len(movable), dtype=np.bool_)
     for rule in rules:
@@ -143,11 +157,11 @@ def _cover(
     return node, movable, Cover(chosen, spent + more.cost, spent + more.bound)
 
 
-def _can_leave(state: Assignment, vm: int, node: int) -> bool:
+def _can_leave(state: Assignment, vm: int, node: int, hosts: Mask) -> bool:
     rules = [rule for rule in state.rules_of[vm] if isinstance(rule, Allow)]
     if not rules:
         return True
-    mask = static_mask(state.arrays, rules, state.online)
+    mask = static_mask(state.arrays, rules, hosts)
     return bool(mask.sum() > mask[node])
 
 
@@ -163,8 +177,8 @@ def lower_bound(objective: Objective, start: Assignment, costs: Costs, found: Le
     cost = move_cost(objective, arrays)
     if not cost.any():
         return 0
-    same = objective is costs.objective
-    known, unit = (found, costs.unit) if same else (leavers(start, cost), 1)
+    same = objective is costs.objective and (start.online | arrays.closed).all()
+    known, unit = (found, costs.unit) if same else (leavers(start, cost, boots=True), 1)
     bound = int(cost[known.forced].sum()) + sum(cover.bound // unit for _, _, cover in known.covers)
     if objective is Objective.SUM_OF_ENDS:
         bound += sum(int(ticks.sum()) for ticks in _least_ticks(arrays))
@@ -195,7 +209,7 @@ def _least_ticks(arrays: Arrays) -> list[Amounts]:
 def _longest(state: Assignment) -> int:
     arrays = state.arrays
     ticks = _least_ticks(arrays)
-    found = leavers(state, np.ones(len(arrays.vms), np.int64))
+    found = leavers(state, np.ones(len(arrays.vms), np.int64), boots=True)
     ticks.append(arrays.migrate_ticks[found.forced])
     ticks += [
         arrays.migrate_ticks[vms].min(keepdims=True)
