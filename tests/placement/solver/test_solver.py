@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from lucos.common.errors import InputError
-from lucos.model import Boot, Constraint, Migrate, Plan, Resume, Suspend, VmState
+from lucos.model import Boot, Constraint, Migrate, Plan, PlannedAction, Resume, ShutdownNode, Suspend, VmState
 from lucos.placement.cluster import Cluster, Link, Network, Node, Switch, Vm
 from lucos.placement.durations import Durations, Linear
 from lucos.placement.objectives import values_of
@@ -120,6 +120,35 @@ def test_a_swap_on_full_nodes_goes_over_a_pivot() -> None:
     assert solution.status is Status.FEASIBLE
     assert len(solution.plan.actions) == 3
     assert holds(asked, solution)
+
+
+def swap_beside_a_spare(rule: str, *, online: bool) -> Problem:
+    """Two VMs that may not be suspended swap their full hosts, and `rule` switches a third host."""
+    nodes = [Node("N1", {"cpu": 2}), Node("N2", {"cpu": 2}), Node("spare", {"cpu": 2}, online)]
+    vms = [Vm(name, {"cpu": 2}, host, never_suspended=True) for name, host in (("A", "N1"), ("B", "N2"))]
+    rules = (
+        Constraint("fence", ("A",), ("N2",), continuous=False),
+        Constraint("fence", ("B",), ("N1",), continuous=False),
+        Constraint(rule, nodes=("spare",), continuous=False),
+    )
+    return Problem(Cluster.of(nodes, vms), rules)
+
+
+@pytest.mark.parametrize(("rule", "online"), [("offline", True), ("online", False)])
+def test_a_host_that_the_plan_switches_is_a_pivot_while_it_is_on(rule: str, online: bool) -> None:
+    asked = swap_beside_a_spare(rule, online=online)
+    solution = solve(asked, SMALL)
+    assert solution.solved
+    assert holds(asked, solution)
+    assert sum("spare" in move for move in moves(solution)) == 2
+
+
+def test_a_host_that_is_already_shutting_down_is_no_pivot() -> None:
+    ongoing = (PlannedAction(0, ShutdownNode(node="spare"), end_s=600.0),)
+    asked = msgspec.structs.replace(swap_beside_a_spare("offline", online=True), ongoing=ongoing)
+    solution = solve(asked, SMALL)
+    assert not solution.solved
+    assert not solution.stats.get("refused_plans")
 
 
 def test_a_swap_with_no_room_anywhere_suspends_one() -> None:

@@ -49,7 +49,7 @@ class Arrays(msgspec.Struct, eq=False):
     online: Mask  # [N] now
     node_target: Ints  # [N] in the result: 1 online, 0 offline, -1 free
     closed: Mask  # [N] no VM runs there in the result (offline, drained)
-    barred: Mask  # [N] no VM enters, not even temporarily (drained)
+    barred: Mask  # [N] no VM enters, not even temporarily (drained, shutting down)
 
     # Ticks of the one action a VM takes. `resume_*` depend on where it goes.
     migrate_ticks: Amounts  # [V]

@@ -159,6 +159,7 @@ def _add_ongoing(arrays: Arrays) -> None:
         action = step.action
         if isinstance(action, BootNode | ShutdownNode):
             arrays.node_target[arrays.node_index[action.node]] = isinstance(action, BootNode)
+            arrays.barred[arrays.node_index[action.node]] = isinstance(action, ShutdownNode)
             continue
         vm = arrays.vm_index[action.vm]
         arrays.pinned[vm] = True

@@ -239,8 +239,10 @@ def _add_node_steps(work: Work, target: Target) -> None:
     for i, step in enumerate(work.steps):
         if step.vm == NOWHERE or step.ongoing:
             continue
-        if step.node in turned:
-            step.after = [*step.after, turned[step.node]]
-        for left in {step.source, step.image} & turned.keys():
-            off = work.steps[turned[left]]
-            off.after = [*off.after, i]
+        # A detour both enters and leaves a host, so the host's target decides the order.
+        for node in sorted({step.node, step.source, step.image} & turned.keys()):
+            if target.online[node]:
+                step.after = [*step.after, turned[node]]
+            else:
+                off = work.steps[turned[node]]
+                off.after = [*off.after, i]
