@@ -8,7 +8,19 @@ import msgspec
 import pytest
 
 from lucos.common.errors import InputError
-from lucos.model import Boot, Constraint, Migrate, Plan, PlannedAction, Resume, ShutdownNode, Suspend, VmState
+from lucos.model import (
+    Boot,
+    BootNode,
+    Constraint,
+    Migrate,
+    Plan,
+    PlannedAction,
+    Resume,
+    Shutdown,
+    ShutdownNode,
+    Suspend,
+    VmState,
+)
 from lucos.placement.cluster import Cluster, Link, Network, Node, Switch, Vm
 from lucos.placement.durations import Durations, Linear
 from lucos.placement.objectives import values_of
@@ -141,6 +153,50 @@ def test_a_host_that_the_plan_switches_is_a_pivot_while_it_is_on(rule: str, onli
     assert solution.solved
     assert holds(asked, solution)
     assert sum("spare" in move for move in moves(solution)) == 2
+
+
+@pytest.mark.parametrize("objective", [Objective.MIGRATIONS, Objective.SUM_OF_ENDS, Objective.MAKESPAN])
+@pytest.mark.parametrize(
+    ("state", "action"),
+    [
+        (VmState.RUNNING, Migrate("W", "spare", "N3")),
+        (VmState.RUNNING, Shutdown("W", "spare")),
+        (VmState.SLEEPING, Resume("W", "N3", "spare")),
+    ],
+)
+def test_a_host_shuts_down_after_the_action_that_is_emptying_it(state, action, objective) -> None:
+    nodes = [Node("N3", {"cpu": 2}), Node("spare", {"cpu": 2})]
+    asked = Problem(
+        Cluster.of(nodes, [Vm("W", {"cpu": 1}, "spare", state)]),
+        (Constraint("offline", nodes=("spare",), continuous=False),),
+        (objective,),
+        ongoing=(PlannedAction(0, action, end_s=40.0),),
+    )
+    solution = solve(asked, SMALL)
+    assert holds(asked, solution)
+    assert [(step.action, step.start_s) for step in solution.plan.actions] == [
+        (ShutdownNode(node="spare"), 40.0)
+    ]
+    assert not solution.stats.get("refused_plans")
+
+
+@pytest.mark.parametrize("objective", [Objective.MIGRATIONS, Objective.SUM_OF_ENDS])
+@pytest.mark.parametrize("order", ["serialize", "precedence"])
+def test_an_ordered_action_waits_for_the_ongoing_one(order, objective) -> None:
+    rules = (Constraint("ban", ("A", "B"), ("N1",), continuous=False), Constraint(order, ("A", "B")))
+    asked = problem({"N1": 2, "N2": 2}, {"A": (1, "N1"), "B": (1, "N1")}, *rules, objective=(objective,))
+    asked = msgspec.structs.replace(asked, ongoing=(PlannedAction(0, Migrate("A", "N1", "N2"), end_s=40.0),))
+    solution = solve(asked, SMALL)
+    assert holds(asked, solution)
+    assert [(step.action.vm, step.start_s) for step in solution.plan.actions] == [("B", 40.0)]
+
+
+@pytest.mark.parametrize(("rule", "action"), [("offline", BootNode), ("online", ShutdownNode)])
+def test_a_rule_against_an_ongoing_power_action_is_refused_by_name(rule, action) -> None:
+    ongoing = (PlannedAction(0, action(node="spare"), end_s=4.0),)
+    asked = msgspec.structs.replace(swap_beside_a_spare(rule, online=action is ShutdownNode), ongoing=ongoing)
+    with pytest.raises(InputError, match=f"{rule} spare: the node is .*; solve again"):
+        solve(asked, SMALL)
 
 
 def test_a_host_that_is_already_shutting_down_is_no_pivot() -> None:

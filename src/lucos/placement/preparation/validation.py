@@ -14,7 +14,7 @@ from itertools import islice
 from lucos.common.errors import InputError
 from lucos.common.plain import listed, one_line
 from lucos.common.typos import did_you_mean
-from lucos.model import Constraint, VmState
+from lucos.model import BootNode, Constraint, ShutdownNode, VmState
 from lucos.model.lifecycle import HOLDING
 from lucos.model.signature import Modes, Role, Signature
 from lucos.placement.cluster import Cluster, Node, Vm
@@ -189,6 +189,12 @@ def _ongoing(problem: Problem) -> Iterator[str]:
                 yield f"ongoing action on {action.vm or node}: there is no node {node}"
         if not math.isfinite(step.start_s) or not math.isfinite(step.end_s) or step.end_s < 0:
             yield f"ongoing action on {action.vm}: it ends at {step.end_s:g} s: it would be over"
+        if isinstance(action, BootNode | ShutdownNode):
+            doing, undone = (
+                ("booting", "offline") if isinstance(action, BootNode) else ("shutting down", "online")
+            )
+            if any(rule.kind == undone and action.node in rule.nodes for rule in problem.constraints):
+                yield f"{undone} {action.node}: the node is {doing}; solve again when that has ended"
 
 
 def _suggestion(word: str, known: Collection[str]) -> str:

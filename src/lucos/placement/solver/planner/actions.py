@@ -237,12 +237,14 @@ def _add_node_steps(work: Work, target: Target) -> None:
     if not turned:
         return
     for i, step in enumerate(work.steps):
-        if step.vm == NOWHERE or step.ongoing:
+        if step.vm == NOWHERE:
             continue
+        used = {step.node, step.source, step.image}
+        if step.ongoing:
+            used = {arrays.node_index[name] for name in step.action.nodes}
         # A detour both enters and leaves a host, so the host's target decides the order.
-        for node in sorted({step.node, step.source, step.image} & turned.keys()):
-            if target.online[node]:
-                step.after = [*step.after, turned[node]]
-            else:
-                off = work.steps[turned[node]]
-                off.after = [*off.after, i]
+        for node in sorted(used & turned.keys()):
+            switch = work.steps[turned[node]]
+            first, then = (turned[node], step) if target.online[node] else (i, switch)
+            if not then.ongoing:
+                then.after = [*then.after, first]

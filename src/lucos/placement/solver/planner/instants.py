@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import combinations
 
+from lucos.model import Allocate
 from lucos.placement.primitives import (
     Allow,
     AnyPrimitive,
@@ -129,6 +130,13 @@ def _gone_in_time(timeline: Timeline, act: Act, away: list[tuple[Act, int]], mov
 def _timing(timeline: Timeline, rule: Timing) -> None:
     model = timeline.model
     acts = [timeline.acts[vm] for vm in rule.vms.tolist() if vm in timeline.acts]
+    if rule.when in (When.SEQUENCE, When.SERIALIZE):
+        members = {timeline.arrays.vms[vm] for vm in rule.vms.tolist()}
+        for step in timeline.arrays.problem.ongoing:
+            if step.action.vm in members and not isinstance(step.action, Allocate):
+                end = model.units_up(timeline.arrays.ticks(step.end_s))
+                for act in acts:
+                    model.linear((act.start,), (1,), low=end, given=act.leaves)
     match rule.when:
         case When.SEQUENCE:
             for first, then in combinations(acts, 2):

@@ -135,6 +135,14 @@ class Timeline:
             if given:
                 for instant in (switch.start, switch.end):
                     model.at(instant, 0, (negated(given[0]),))
+            for step in arrays.problem.ongoing:
+                if was_on and step.action.vm and arrays.nodes[node] in step.action.nodes:
+                    model.linear(
+                        (switch.start,),
+                        (1,),
+                        low=self._earliest(arrays.vm_index[step.action.vm]),
+                        given=given,
+                    )
             for act in self.acts.values():
                 if was_on and (act.host == node or self._image(act.vm) == node):
                     model.after(switch.start, act.end, given)
