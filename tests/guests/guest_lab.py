@@ -82,7 +82,8 @@ class GuestLab:
 
     @property
     def host(self) -> str:
-        return self.host_of(f"{self.ve}.web")
+        """The host of the VE's first VM. An imported VM is not called web."""
+        return Client(self.environment["LUC_SOCKET"]).call(requests.Ps(self.ve))[0].node
 
     def move(self) -> None:
         self.luc("migrate", f"{self.ve}.web", "h2" if self.host == "h1" else "h1")
