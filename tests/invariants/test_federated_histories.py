@@ -354,3 +354,9 @@ def test_a_ve_that_has_just_left_does_not_pass_its_name_to_a_vm(sites):
     do(sites, "lyon", requests.Delete("x"))
     sites.pass_time(150.0)
     do(sites, "hq", requests.Kill("x"))
+
+
+def test_a_stopped_ve_migrates_to_its_own_site_without_a_fault(sites):
+    do(sites, "lyon", requests.Run(file=VeFile(TILL)))
+    do(sites, "lyon", requests.Stop("a"))
+    assert sites.ask(requests.Migrate("a", "lyon"), "lyon").note == "it is in lyon already"

@@ -74,7 +74,7 @@ async def between_sites(context: Context, request: Migrate) -> SiteMigration | N
         return None
     part, span = await VES.get(agent, name), await span_of(context, name)
     if not part or (len(part.vms) == 1 and (not span or len(span.ve.vms) == 1)):
-        if agent.sites.cell_of(site).name == agent.sites.name:
+        if agent.sites.cell_of(site).name == agent.sites.name and (not part or part.on):
             return None
         if not part and ve_of(name) in await vjobs_of(context):
             why = f"{ve_of(name)} is a batch job, and each site has its own queue"
