@@ -35,7 +35,7 @@ queue/vjob/ registry rename/ renewal
 rollouts/evidence/ rollouts/file/ rollouts/lease rollouts/report/ rollouts/sightings/
 shared/copy shared/endorsed shared/horizon/ shared/lease sign-on/
 sites/cell/
-sites/confirmed/ sites/directory sites/exchanger
+sites/confirmed/ sites/directory sites/ended-copy/ sites/exchanger
     sites/fenced
     sites/left-spans sites/lost-part/
     sites/names/ sites/offer/
@@ -58,7 +58,7 @@ FATES = {
     (True, False): """backup/luc invitation/ move/ network/last network/sites operation/ owner-holds platforms
         power/leader queue-history/ queue/head queue/vjob/ registry rename/ renewal shared/lease
         shared/endorsed shared/horizon/ sign-on/ sites/verdicts/
-        sites/confirmed/ sites/directory sites/exchanger
+        sites/confirmed/ sites/directory sites/ended-copy/ sites/exchanger
     sites/fenced
     sites/left-spans sites/lost-part/
     sites/names/ sites/offer/

@@ -48,7 +48,16 @@ from lucos.resources.cpu_models import PLATFORM_SET, PLATFORMS
 from lucos.resources.ownership import HOSTS, VMS
 from lucos.resources.schedulers.queue.records import ENDED, HEAD, VJOBS
 from lucos.sites.copies.profile import PROFILES
-from lucos.sites.copies.records import FETCHER, OFFERS, PINNED, PROTECTED, PULLS, RECOVERIES, SENDER
+from lucos.sites.copies.records import (
+    ENDED_COPIES,
+    FETCHER,
+    OFFERS,
+    PINNED,
+    PROTECTED,
+    PULLS,
+    RECOVERIES,
+    SENDER,
+)
 from lucos.sites.names.memory import PLACES
 from lucos.sites.replacement.fence import FENCED
 from lucos.sites.rollouts.records import EVIDENCE, ROLLOUT_FILES, ROLLOUT_LEASE, ROLLOUT_REPORTS, SIGHTINGS

@@ -34,8 +34,8 @@ from lucos.model.names import VeName
 from lucos.registry.client import Caller
 from lucos.registry.table import Table
 from lucos.sites.copies import holder, origin
-from lucos.sites.copies.records import PROTECTED, RECOVERIES, Protected, Recovery
-from lucos.sites.copies.renames import protected_ves
+from lucos.sites.copies.ended import recoverable
+from lucos.sites.copies.records import RECOVERIES, Protected, Recovery
 from lucos.sites.liveness import serve_probes
 from lucos.sites.replacement.fence import notice_for
 from lucos.sites.shared import endorsements, horizon, replication
@@ -153,7 +153,7 @@ class Verdicts(Controller):
 
     async def _running(self) -> Running:
         ves = [ve for ve in await VES.values(self._agent) if ve.on or ve.stopping]
-        ids = [(it.ve, it.id) for it in await protected_ves(self._agent)]
+        ids = [(it.ve, it.id) for it in (await recoverable(self._agent)).values()]
         ids += [(ve.name, ve.span.id) for ve in ves if ve.span]
         return Running({ve.name: frozenset(it for name, it in ids if name == ve.name) for ve in ves})
 
@@ -194,7 +194,7 @@ class Verdicts(Controller):
     async def _ask_0_4_0(self, cell: str) -> News:
         agent = self._agent
         head = await replication.head_of(agent, cell)
-        ves = {it.id: it.ve for it in await PROTECTED.values(agent) if it.site == cell}
+        ves = {it.id: it.ve for it in (await recoverable(agent)).values() if it.site == cell}
         found = (await origin.recoveries_in(agent, cell)).values() if ves else ()
         verdicts = (Verdict(cell, agent.sites.name, ves[it.id], it) for it in found if it.id in ves)
         return News(head, (*verdicts,), upgraded=False)
@@ -229,7 +229,7 @@ class Verdicts(Controller):
 
     async def _obey(self, peer: str, news: News) -> None:
         with suppress(LucError):  # the next contact tries again
-            protected = {it.id: it for it in await protected_ves(self._agent)} if news.verdicts else {}
+            protected = await recoverable(self._agent) if news.verdicts else {}
             done = await asyncio.gather(*(self._carry_out(peer, it, protected) for it in news.verdicts))
             pending = any(it.issuer == peer and not ok for it, ok in zip(news.verdicts, done, strict=True))
             copy = await self._cache.read()
@@ -246,7 +246,12 @@ class Verdicts(Controller):
             if verdict.loss:
                 return await lost_parts.stop_part(agent, issuer, verdict.loss, relayed=issuer != peer)
             record = verdict.recovery and protected.get(verdict.recovery.id)
-            if verdict.recovery and record and record.site == issuer and not record.superseded:
+            if (
+                verdict.recovery
+                and record
+                and record.site == issuer
+                and not record.has_obeyed(verdict.recovery)
+            ):
                 await origin.supersede(origin.own_context(agent), record, verdict.recovery)
         except LucError:
             return False

@@ -29,7 +29,7 @@ from lucos.environments.records.ves import VES
 from lucos.model import VirtualEnvironment
 from lucos.model.names import is_ve_name
 from lucos.model.vm.durability import standby_of
-from lucos.sites.copies import holder
+from lucos.sites.copies import ended, holder
 from lucos.sites.copies.messages import protect_command, with_standby
 from lucos.sites.copies.profile import note_partners
 from lucos.sites.copies.records import PROTECTED, Protected
@@ -171,6 +171,7 @@ async def hold_recovered(agent: AgentComponents, record: Protected, name: str) -
 )
 async def confirm_standby(context: Context, request: requests.ConfirmStandby) -> None:
     new = Protected(request.ve, request.site, request.standby_id, unix_s())
+    await ended.remember_replaced(context.whole_agent, new)
     await PROTECTED.update(
         context.whole_agent, new.name, lambda now: now if now and now.id == new.id else new
     )

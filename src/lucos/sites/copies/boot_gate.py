@@ -12,8 +12,8 @@ from lucos.control.components import AgentComponents
 from lucos.control.controller import Controller
 from lucos.model import VirtualEnvironment
 from lucos.sites.copies import origin
+from lucos.sites.copies.ended import recoverable
 from lucos.sites.copies.records import Protected, Recovery
-from lucos.sites.copies.renames import protected_ves
 from lucos.sites.shared.endorsements import learn_keys
 
 PERIOD_S, IDLE_S = 5.0, 3600.0
@@ -50,12 +50,12 @@ class BootGate(Controller):
 
     async def step(self) -> None:
         await self._agent.sites.refresh()
-        records = [it for it in await protected_ves(self._agent) if not it.superseded]
+        records = (await recoverable(self._agent)).values()
         sites = sorted({it.site for it in records})
         answered, held = await asyncio.gather(*map(self._ask, sites)), {}
         for record in records:
             recovery = self._recoveries.get(record.site, {}).get(record.id)
-            if recovery and (why := await self._judge(record, recovery)):
+            if recovery and not record.has_obeyed(recovery) and (why := await self._judge(record, recovery)):
                 held[record.ve] = why
         self._held, self._asked_s = held, min(self._asked_s, now_s())
         if all(answered) and not held:

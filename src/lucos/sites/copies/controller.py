@@ -21,7 +21,7 @@ from lucos.control.controller import Controller
 from lucos.disks.mirrors.transfer import Throttle
 from lucos.environments.records.ves import VES
 from lucos.model.vm.durability import standby_of
-from lucos.sites.copies import holder, images, messages, origin, recovery, transfer
+from lucos.sites.copies import ended, holder, images, messages, origin, recovery, transfer
 from lucos.sites.copies.obstacles import Obstacles
 from lucos.sites.copies.records import PROTECTED, SENDER, Protected
 from lucos.sites.copies.renames import protected_ves
@@ -55,6 +55,7 @@ class SiteCopies(Controller):
         transfer.serve(sites, messages.UPDATE, messages.Update, partial(holder.receive, agent))
         sites.answer(messages.RELEASE, messages.Release, partial(holder.release, agent))
         sites.answer(messages.RECOVERED, NoneType, partial(holder.recoveries, agent))
+        sites.answer(messages.HELD, NoneType, partial(holder.held_ids, agent))
         sites.open_to_removed.add(messages.RECOVERED)
 
     @property
@@ -93,6 +94,7 @@ class SiteCopies(Controller):
     async def _expire(self) -> None:
         with suppress(Unreachable):
             await recovery.expire(self._agent)
+            await ended.forget_deleted(self._agent)
 
     async def _visit(self, site: str, records: list[Protected]) -> None:
         agent, context, failure, recovered = self._agent, self._context, None, {}
@@ -104,7 +106,7 @@ class SiteCopies(Controller):
         for record in records:
             ve = await VES.get(agent, record.ve)
             wanted = standby_of(ve.reliability.standby if ve else "")
-            if ve and record.id in recovered and not record.superseded:
+            if ve and record.id in recovered and not record.has_obeyed(recovered[record.id]):
                 stop = partial(origin.supersede, context, record, recovered[record.id])
                 self._start(f"{record.name}/stop", partial(self._attempt, record, stop))
             elif failure and site in agent.sites.cells:  # a release could hide a recovery

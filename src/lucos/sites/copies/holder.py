@@ -312,5 +312,12 @@ async def recoveries(agent: AgentComponents, peer: str, _request: None) -> list[
     return [replace(it, finished=await has_finished(agent, it)) for it in found]
 
 
+async def held_ids(agent: AgentComponents, peer: str, _request: None) -> list[str]:
+    """Of the peer's copies that this cell can recover, or has recovered."""
+    prefix = _name(agent, peer, "")
+    copies = [it.id for it in await STANDBYS.values(agent, prefix)]
+    return copies + [it.id for it in await RECOVERIES.values(agent, prefix)]
+
+
 def _name(agent: AgentComponents, peer: str, ve: str) -> str:
     return f"{agent.sites.number_of(peer)}/{ve}"

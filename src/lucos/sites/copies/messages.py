@@ -14,7 +14,7 @@ from lucos.model.names import VeName
 from lucos.model.vm.durability import TO_SITE
 
 UPDATE, RELEASE = "standby.update", "standby.release"
-RECOVERED = "standby.recovered"
+RECOVERED, HELD = "standby.recovered", "standby.held"
 PURPOSE = "site recovery"
 ADMIN_KEYS_MAX = 64
 

@@ -26,13 +26,13 @@ from lucos.environments.records.ves import VES
 from lucos.environments.workflows.terminate import has_ended
 from lucos.model import VeCheckpoint, VeState, VirtualEnvironment
 from lucos.model.vm.durability import standby_of
-from lucos.sites.copies import messages, transfer
+from lucos.sites.copies import ended, messages, transfer
 from lucos.sites.copies.approval import hold_recovered
 from lucos.sites.copies.messages import Release, Update, layout_of
-from lucos.sites.copies.records import PROTECTED, Protected, Recovery
+from lucos.sites.copies.records import ENDED_COPIES, PROTECTED, Protected, Recovery, uuids_of
 from lucos.sites.copies.renames import protected_ves
 from lucos.sites.shared.entries import admin_keys
-from lucos.sites.shared.horizon import check_verdict
+from lucos.sites.shared.horizon import check_admin, check_verdict
 from lucos.storage.copies.protocol import Source
 
 REPORT_S = 15.0
@@ -47,8 +47,9 @@ async def recoveries_in(agent: AgentComponents, site: str) -> dict[str, Recovery
 
 
 async def amend(agent: AgentComponents, record: Protected, **fields: Any) -> None:
-    await PROTECTED.update(
-        agent, record.name, lambda now: replace(now, **fields) if now and now.id == record.id else now
+    table, name = (ENDED_COPIES, record.id) if record.ended else (PROTECTED, record.name)
+    await table.update(
+        agent, name, lambda now: replace(now, **fields) if now and now.id == record.id else now
     )
 
 
@@ -80,6 +81,7 @@ async def update(context: Context, record: Protected, ve: VirtualEnvironment, th
         progress="",
         admin_keys=keys,
         former_names=(),
+        uuids=uuids_of(ve),
     )
     await _remove_checkpoints(context, record, {checkpoint.number})
 
@@ -106,6 +108,7 @@ async def release(context: Context, record: Protected) -> None:
     await _remove_checkpoints(context, record, set())
     if record.site in agent.sites.cells:
         await _release_names(agent, record, (*record.former_names, record.ve))
+        await ended.remember(agent, record)
     await PROTECTED.update(agent, record.name, lambda now: None if now and now.id == record.id else now)
 
 
@@ -119,26 +122,31 @@ async def check_signature(agent: AgentComponents, record: Protected, recovery: R
     signed = messages.signed_bytes(agent.sites.name, record.site, name, record.id, recovery.time_s)
     try:
         await check_verdict(agent, record.site, recovery.proof, messages.PURPOSE, signed, recovery.time_s)
+        if record.superseded:  # a stolen site with a revoked credential could stop the VE again and again
+            await check_admin(agent, recovery.proof, messages.PURPOSE, signed)
     except Refused as error:
         why = f"{record.site} reports a recovery without a valid signature: {error.message}"
         raise Refused(why, hint=f"if {record.ve} runs there: luc stop {record.ve}") from None
 
 
 async def supersede(context: Context, record: Protected, recovery: Recovery) -> None:
-    """Stop the VE once, and keep its disks. The holder's certificate alone stops no VM."""
+    """Stop the VE once for each order, and keep its disks. The holder's certificate alone stops no VM."""
     agent, name = context.agent, record.ve
     await check_signature(agent, record, recovery)
     if not recovery.finished:
         raise messages.unfinished(agent.sites.name, record.site, name)
-    if (ve := await VES.get(agent, name)) and ve.state is not VeState.STOPPED:
+    ve = await VES.get(agent, name)
+    # An ended copy may be of an earlier VE of this name, and may now run beside it under another name.
+    is_namesake = ve and record.ended and recovery.name != name and not record.has_vms_of(ve)
+    if ve and ve.state is not VeState.STOPPED and not is_namesake:
         for outcome in await managed(context, partial(ManageVms, verb="finish", target=name), {name}):
             if not has_ended(outcome):
                 why = f"{record.site} has recovered {name}, and {outcome.vm} does not stop: {outcome.error}"
                 raise OperationFailed(why, hint=f"luc stop {name}")
-    if recovery.copies_back:
+    if recovery.copies_back and not is_namesake:
         with suppress(LucError):  # the holder reports the missing approval
             await hold_recovered(agent, record, recovery.name)
-    await amend(agent, record, superseded=True, error="")
+    await amend(agent, record, superseded=True, obeyed_s=recovery.time_s, error="")
 
 
 async def _checkpoint(

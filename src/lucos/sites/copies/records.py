@@ -5,7 +5,10 @@ from __future__ import annotations
 import msgspec
 
 from lucos.api.auth.signing import Proof
+from lucos.model import VirtualEnvironment
 from lucos.registry.table import Table
+
+UUIDS_MAX = 4
 
 
 class Offer(msgspec.Struct, frozen=True):
@@ -42,7 +45,7 @@ FETCHER = Table("sites/pin-fetcher", bytes)
 class Protected(msgspec.Struct, frozen=True):
     """A VE of this cell has a standby copy in `site`. Times are Unix times.
 
-    `id` is random, so a recovery's signature works once. `checkpoint` is the last one that has arrived, and
+    `id` is random, so a signature fits one copy. `checkpoint` is the last one that has arrived, and
     has the data of `copied_s`. `superseded`: the VE was stopped here, because `site` has recovered it.
     Only 0.4.0 reads `admin_keys`. `progress` describes a long copy that is under way.
     A rename to `next_name` may have begun. The holder may still know the VE by one of its `former_names`.
@@ -63,13 +66,30 @@ class Protected(msgspec.Struct, frozen=True):
     first_copied_s: float = 0.0
     obstacle: str | None = None
     """Why the holder could not start the VE. None until the holder has answered."""
+    uuids: tuple[str, ...] = ()
+    """Of some VMs in the copy."""
+    obeyed_s: float = 0.0
+    """When the last order that has stopped the VE was signed. Release 0.4.0 did not record it."""
+    ended: bool = False
 
     @property
     def name(self) -> str:
         return f"{self.ve}/{self.site}"
 
+    def has_obeyed(self, recovery: Recovery) -> bool:
+        return self.superseded and not 0 < self.obeyed_s < recovery.time_s
+
+    def has_vms_of(self, ve: VirtualEnvironment) -> bool:
+        return any(vm.uuid in self.uuids for vm in ve.vms)
+
+
+def uuids_of(ve: VirtualEnvironment) -> tuple[str, ...]:
+    return tuple(vm.uuid for vm in ve.vms[:UUIDS_MAX] if vm.uuid)
+
 
 PROTECTED = Table("sites/protected/", Protected)
+ENDED_COPIES = Table("sites/ended-copy/", Protected)
+"""By id. The copies that get no more updates, but that their holders can still recover."""
 SENDER = Table("sites/standby-sender", bytes)
 
 

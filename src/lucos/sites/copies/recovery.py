@@ -38,13 +38,11 @@ from lucos.environments.records.standbys import STANDBYS, Arrived, Standby
 from lucos.environments.records.ves import VES
 from lucos.environments.vefile.identity import restore_notes
 from lucos.model import VirtualEnvironment
-from lucos.sites.copies import holder, messages
-from lucos.sites.copies.records import PROTECTED, RECOVERIES, Protected, Recovery
+from lucos.sites.copies import ended, holder, messages
+from lucos.sites.copies.records import PROTECTED, RECOVERIES, Protected, Recovery, uuids_of
 from lucos.sites.copies.steps import step_operation
 from lucos.sites.liveness import answers
 from lucos.storage.copies.jobs import Publish
-
-UUIDS_MAX = 4
 
 
 class Prepared(NamedTuple):
@@ -124,11 +122,12 @@ async def _recover(context: Context, standby: Standby, prepared: Prepared, recov
             await RECOVERIES.update(agent, standby.name, lambda now: earlier if now == recovery else now)
         raise
     try:
-        uuids = tuple(vm.uuid for vm in (await VES.get(agent, ve.name) or ve).vms[:UUIDS_MAX] if vm.uuid)
+        uuids = uuids_of(await VES.get(agent, ve.name) or ve)
         await RECOVERIES.update(agent, standby.name, lambda _: replace(recovery, finished=True, uuids=uuids))
         await holder.end(agent, standby)
         if recovery.copies_back:
             record = Protected(ve.name, standby.site, standby.id, unix_s())
+            await ended.remember_replaced(agent, record)
             await PROTECTED.update(agent, record.name, lambda _: record)
         await restore_owner(context, ve)
     except LucError as error:

@@ -1,0 +1,118 @@
+"""A site that returns stops a VE that was recovered from a copy which the site no longer updates."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+
+import pytest
+
+from lucos.api import requests
+from lucos.model.vefile import VeFile
+from lucos.sites.copies.controller import EXPIRY_S
+from lucos.sites.copies.holder import ENDED_KEPT_S
+from lucos.sites.copies.records import ENDED_COPIES
+from support.history.draws import Command
+from support.history.federated import LOST_AFTER_S, FederatedBackend
+from support.history.observation import values_in
+from support.history.site_agents import jump_wall_clock
+from support.history.site_checks import CONTACT_S
+
+BARE = '[ve]\nname = "a"\nimage = "mini"\n[[vm]]\nname = "x"\n'
+COPIED = BARE + '[reliability]\nstandby = "every 1 min to hq"'
+HQ, LYON = "h1", "h2"
+
+
+class Shop:
+    """lyon runs the VE, and hq has its copy."""
+
+    def __init__(self, stack):
+        self.sites = FederatedBackend(0, stack, {"hq": 1, "lyon": 1})
+        self.wait = self.sites.pass_time
+        self.type("lyon", requests.Run(file=VeFile(COPIED)))
+
+    def type(self, site, *commands):
+        for request in commands:
+            if isinstance(request, requests.Plan):
+                proposal = self.sites.ask(request, site)
+                request = requests.Apply(file=request.file, plan=proposal.plan, revision=proposal.revision)
+            command = Command(request, back=["a.x", "old.x"], site=site, typed_in=site)
+            assert self.sites.perform([command], 0.0)[0].error == ""
+            self.wait(60.0)
+
+    def lose_and_recover(self, name="", outage="cut"):
+        self.sites.set_outage("lyon", outage)
+        self.wait(LOST_AFTER_S)
+        self.type("hq", requests.RecoverSite("lyon", "a", name=name, site_is_off=True))
+        if name:  # the history's checks know only recoveries under the same name
+            self.sites.invariants.runs.takeovers.clear()
+        self.sites.set_outage("lyon", "")
+        self.wait(CONTACT_S)
+
+    @property
+    def running(self):
+        return {vm: [*hosts] for vm, hosts in self.sites.fleet.running().items() if hosts}
+
+    @property
+    def remembered(self):
+        return values_in(self.sites.luc.cell_of[LYON], ENDED_COPIES)
+
+
+@pytest.fixture
+def shop():
+    with ExitStack() as stack:
+        yield Shop(stack)
+
+
+UNPROTECT, RENAME = requests.Plan(file=VeFile(BARE)), requests.Rename("a", "b", restart=True)
+RECREATE = [requests.Delete("a"), requests.Run(file=VeFile(BARE))]
+
+
+@pytest.mark.parametrize("outage", ["cut", "off"])
+@pytest.mark.parametrize(
+    "changes", [[UNPROTECT], [UNPROTECT, RENAME], RECREATE], ids=["unprotected", "renamed", "recreated"]
+)
+def test_the_ve_runs_once_after_a_recovery_from_an_ended_copy(shop, changes, outage):
+    shop.type("lyon", *changes)
+    shop.lose_and_recover(outage=outage)
+    assert shop.running == {"a.x": [HQ]}
+
+
+def test_the_order_stops_the_ve_only_once(shop):
+    shop.type("lyon", UNPROTECT, RENAME)
+    shop.lose_and_recover()
+    shop.type("lyon", requests.Start("b"))
+    shop.wait(CONTACT_S)
+    assert shop.running == {"a.x": [HQ], "b.x": [LYON]}
+
+
+def test_a_namesake_runs_on_if_the_old_copy_starts_under_another_name(shop):
+    shop.type("lyon", *RECREATE)
+    shop.lose_and_recover(name="old")
+    assert shop.running == {"a.x": [LYON], "old.x": [HQ]}
+
+
+def test_a_second_recovery_of_the_same_copy_stops_the_ve_again(shop):
+    shop.lose_and_recover(name="old")
+    shop.type("hq", requests.Delete("old"))
+    shop.type("lyon", requests.Start("a"))
+    assert shop.running == {"a.x": [LYON]}
+    shop.lose_and_recover()
+    assert shop.running == {"a.x": [HQ]}
+
+
+def test_a_revoked_credential_does_not_stop_the_ve_a_second_time(shop):
+    shop.lose_and_recover(name="old")
+    shop.type("hq", requests.Delete("old"))
+    shop.type("lyon", requests.Start("a"), requests.RevokeInSite("token:admin"))
+    shop.lose_and_recover(name="old")
+    assert shop.running == {"a.x": [LYON], "old.x": [HQ]}
+
+
+@pytest.mark.slow
+def test_the_origin_remembers_a_copy_as_long_as_the_holder_has_it(shop):
+    shop.type("lyon", UNPROTECT)
+    shop.wait(EXPIRY_S)
+    assert [it.ve for it in shop.remembered] == ["a"]
+    jump_wall_clock(ENDED_KEPT_S)
+    shop.wait(2 * EXPIRY_S)
+    assert not shop.remembered
