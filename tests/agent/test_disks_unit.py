@@ -17,6 +17,7 @@ from lucos.cluster.pki import create_authority, issue_certificate
 from lucos.control.config import AgentConfig, Identity, Images, Security, dump_config
 from lucos.disks.service import control
 from lucos.storage import protocol
+from support.ports import free_port
 
 HOST = "127.0.0.1"
 
@@ -25,9 +26,7 @@ HOST = "127.0.0.1"
 def config(tmp_path: Path) -> AgentConfig:
     create_authority(tmp_path)
     certificate, key = issue_certificate(tmp_path, "h1", [HOST])
-    with socket.socket() as free:
-        free.bind((HOST, 0))
-        port = free.getsockname()[1]
+    port = free_port()
     config = AgentConfig(
         Identity("h1", HOST, state_dir=str(tmp_path / "state"), socket=str(tmp_path / "run/agent.sock")),
         Security(str(tmp_path / "ca.pem"), str(certificate), str(key)),

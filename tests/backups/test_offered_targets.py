@@ -40,9 +40,9 @@ from lucos.storage.repository import Repository, Target
 from lucos.storage.repository.target import CONFIG, Objects
 from support.cells.served import served_cells
 from support.images.backups import content, flip, noise
-from support.images.minio import free_port
 from support.images.s3_endpoint import DUMMY, endpoint  # noqa: F401
 from support.images.simulated_backups import disk_service, nobody
+from support.ports import free_port
 
 pytestmark = pytest.mark.slow
 

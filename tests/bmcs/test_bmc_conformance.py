@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import subprocess
 import sys
 from contextlib import closing
@@ -18,6 +17,7 @@ from lucos.power.bmc import drivers, ipmi, redfish, switches
 from lucos.power.bmc.records import SECOND_TRY_S, Bmc, LoginRejected
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.bmcs.emulators import PASSWORD, USER, Emulator
+from support.ports import free_port
 from support.simulated_agent import SimulatedAgent
 from support.stock_debian import run
 
@@ -26,9 +26,7 @@ only_redfish = pytest.mark.parametrize("emulator", ["redfish"], indirect=True)
 
 @pytest.fixture(params=["redfish", "ipmi"])
 def emulator(request, tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        place = free.getsockname()
-    with closing(Emulator(request.param, tmp_path / "bmc", *place)) as it:
+    with closing(Emulator(request.param, tmp_path / "bmc", "127.0.0.1", free_port())) as it:
         it.start()
         yield it
 

@@ -45,6 +45,7 @@ from lucos.environments.name_lookup import left_behind
 from lucos.images.stores import FileStore
 from lucos.images.stores.packs import begin_packs
 from lucos.overlay import Member
+from support.ports import free_port
 from support.waiting import until
 
 H1 = "127.0.0.1"
@@ -83,9 +84,7 @@ class Inviter:
     def __init__(self, directory: Path, roster: Roster) -> None:
         options = SetupOptions("h1", H1, "west", state_dir=str(directory / "state"))
         config = setup.found(directory, options)
-        with socket.socket() as free:
-            free.bind((H1, 0))
-            port = free.getsockname()[1]
+        port = free_port()
         use(config, KnownRegistry("7", {"h1": f"https://{H1}:7414"}))
         me = msgspec.structs.replace(config.agent, transport_port=port - 3)
         self.config = msgspec.structs.replace(config, agent=me)

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 from msgspec.structs import replace
-from programs import PATIENCE_S, free_port, run, running
+from programs import PATIENCE_S, run, running
 
 from lucos.actors import address
 from lucos.actors.ports import VmSample
@@ -18,6 +18,7 @@ from lucos.model import Resources
 from lucos.monitoring.ganglia import GangliaReader, check_ganglia, read_loads
 from lucos.resources.messages import HOST
 from lucos.simulator import SimulatedCluster
+from support.ports import free_port
 
 CONFIGURATION = """
 globals { daemonize = no  setuid = no  override_hostname = "shop.own"  send_metadata_interval = 1 }

@@ -12,10 +12,11 @@ from pathlib import Path
 
 import pytest
 from playwright.sync_api import Error, sync_playwright
-from programs import free_port, run, running
+from programs import run, running
 
 from lucos.api import requests
 from lucos.lab.processes import PATIENCE_S
+from support.ports import free_port
 from support.web_luc import LOOPBACK, WebLuc
 
 SECRET = "a secret: with +, % and &"

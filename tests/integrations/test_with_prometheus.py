@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 
 import msgspec
 import pytest
-from programs import INTEGRATIONS, PATIENCE_S, free_port, run, running
+from programs import INTEGRATIONS, PATIENCE_S, run, running
 
 from lucos.actors import address
 from lucos.actors.ports import Record
@@ -31,6 +31,7 @@ from lucos.resources.host.snapshots import PowerMeasured
 from lucos.resources.host.symptoms import Probed, Space
 from lucos.resources.messages import HOST, PoolsMeasured
 from support.cells.served import served_cells
+from support.ports import free_port
 from support.web_luc import LOOPBACK, WebLuc
 
 RULES, DASHBOARD = INTEGRATIONS / "prometheus/luc-rules.yml", INTEGRATIONS / "grafana/luc.json"

@@ -21,7 +21,8 @@ from lucos.simulator.platform import HostPlan, Platform, SitePlan
 from lucos.sites.exchange import contact, query_of
 from support.chain import is_bad
 from support.history import site_agents
-from support.web_luc import LOOPBACK, free_port
+from support.ports import free_port
+from support.web_luc import LOOPBACK
 
 SLICE_S = 0.05
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import http.client
 import json
-import socket
 import ssl
 import threading
 from collections.abc import Callable, Iterator
@@ -27,6 +26,7 @@ from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.simulator.agent import create_keys, with_files
 from lucos.web.app import make_app
 from lucos.web.listener import Listener
+from support.ports import free_port
 from support.simulated_agent import SimulatedAgent
 
 LOOPBACK = "127.0.0.1"
@@ -139,8 +139,3 @@ class WebLuc(SimulatedAgent):
     def _answer(self, to: str, message: Message) -> None:
         if isinstance(message, Events):
             self.runtime.deliver(to, message, EVENTS)
-
-
-def free_port() -> int:
-    with socket.create_server((LOOPBACK, 0)) as listening:
-        return int(listening.getsockname()[1])

@@ -31,7 +31,8 @@ from lucos.storage.backups.images import restore_disk
 from lucos.storage.daemon import ServiceSettings
 from lucos.storage.repository import Damaged, Repository, Target, new_key
 from support.images.backups import noise
-from support.images.minio import HOSTS, OWNER, Minio, free_port, running_minio
+from support.images.minio import HOSTS, OWNER, Minio, running_minio
+from support.ports import free_port
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "images"))
 from test_boot import Guest

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import socket
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
@@ -31,6 +30,7 @@ from lucos.storage.repository import Damaged, Target, new_key
 from lucos.storage.repository.packs import Packs
 from support.images.backups import BRANCH, CHUNK, Site, content, flip, noise
 from support.images.memory_store import MemoryStore
+from support.ports import free_port
 
 SPREAD = [*range(20), 300, 2 * BRANCH + 5]
 
@@ -272,8 +272,7 @@ def serving(settings: ServiceSettings) -> Iterator[None]:
 
 
 def test_the_disk_service_backs_up_and_goes_on_with_a_removed_hosts_restore(tmp_path: Path) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = free_port()
     store, folder = tmp_path / "store", tmp_path / "guests"
     settings = ServiceSettings("h1", folder, tmp_path / "disks.sock", "127.0.0.1", port, (str(store),))
     with closing(Blobs([FileStore(store)], node="h2")) as blobs, serving(settings):

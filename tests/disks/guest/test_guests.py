@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import subprocess
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
@@ -35,6 +34,7 @@ from lucos.storage import protocol
 from lucos.storage.daemon import ServiceSettings
 from support.images.memory_store import HookedStore, MemoryStore
 from support.images.nbd_client import Client
+from support.ports import free_port
 
 CHUNK = 64 * 1024
 SIZE = 32 * CHUNK
@@ -394,20 +394,11 @@ def test_a_seed_is_where_its_guest_is(hosts: tuple[HostOfDisks, HostOfDisks]) ->
     assert not list((h2.folder / "disks").iterdir())
 
 
-def free_ports(*addresses: str) -> list[int]:
-    """One for each address; nobody else takes them at once."""
-    ports = []
-    for address in addresses:
-        with socket.create_server((address, 0)) as probe:
-            ports.append(probe.getsockname()[1])
-    return ports
-
-
 @pytest.mark.parametrize("commits", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_hosts_keep_images_for_each_other(tmp_path: Path, commits: bool) -> None:
     """No storage server: two hosts offer their folders, each chunk is on both, and one may be lost."""
     addresses = "127.0.0.2", "127.0.0.3"
-    stores = [f"luc://{a}:{port}" for a, port in zip(addresses, free_ports(*addresses), strict=True)]
+    stores = [f"luc://{address}:{free_port()}" for address in addresses]
     processes, folders = [], []
     for number, store in enumerate(stores, 1):
         address, _, port = store.removeprefix("luc://").partition(":")

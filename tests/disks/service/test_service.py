@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -21,6 +20,7 @@ from lucos.images.stores.wire import Certificates
 from lucos.lab.processes import wait_until
 from lucos.storage import protocol
 from lucos.storage.daemon import ServiceSettings, serve
+from support.ports import free_port
 
 
 @contextmanager
@@ -38,8 +38,7 @@ def serving(settings: ServiceSettings) -> Iterator[None]:
 
 def test_images_and_migrations_have_addresses_of_their_own(tmp_path: Path) -> None:
     addresses = "127.0.0.2", "127.0.0.3", "::1"
-    with socket.create_server((addresses[0], 0)) as probe:
-        port = probe.getsockname()[1]
+    port = free_port()
     (tmp_path / "store").mkdir()
     settings = ServiceSettings(
         "h1", tmp_path / "guests", tmp_path / "disks.sock", addresses[0], port, (str(tmp_path / "store"),),
@@ -66,8 +65,7 @@ def pair_of(folder: Path, node: str, after_s: float = 0.0) -> Certificates:
 
 def test_a_removed_host_is_shut_out_until_it_joins_again(tmp_path: Path) -> None:
     create_authority(tmp_path / "pki")
-    with socket.create_server((LOCALHOST, 0)) as probe:
-        port = probe.getsockname()[1]
+    port = free_port()
     settings = ServiceSettings(
         "h1", tmp_path / "guests", tmp_path / "disks.sock", LOCALHOST, port, (str(tmp_path / "store"),),
         offered=tmp_path / "store", certificates=pair_of(tmp_path / "pki", "h1"),

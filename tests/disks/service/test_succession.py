@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -23,13 +22,13 @@ from lucos.images.stores.addresses import open_store
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.storage import protocol
 from lucos.storage.daemon import ServiceSettings
+from support.ports import free_port
 
 
 @pytest.fixture
 def settings(tmp_path: Path) -> Iterator[ServiceSettings]:
     """Of a service that runs, and has the disk `a`."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = free_port()
     store = str(tmp_path / "store")
     with closing(Blobs([open_store(store)])) as blobs, blobs.protecting():
         Catalogue(blobs).add("base", blobs.create(1 << 20))

@@ -32,6 +32,7 @@ from lucos.images.stores.chunk_server import ChunkServer, Handler
 from lucos.images.stores.wire import Answer, Certificates, Connection, Dialler, Op, Timeouts
 from lucos.lab.processes import wait_until
 from support.images.memory_store import MemoryStore
+from support.ports import free_port
 
 MEMORY_BYTES = 64 * 1024 * 1024
 VM = "shop.web1"
@@ -287,7 +288,6 @@ def test_what_keeps_a_vm_from_leaving_is_named(hosts: tuple[MovingHost, MovingHo
     h1, h2 = hosts
     with pytest.raises(StoreFailed, match=r"libvirtd there cannot be reached at .*: No such file"):
         h1.tunnel.open("a", h2.address, VM)
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = free_port()
     with pytest.raises(Unreachable, match="refused"):
         h1.tunnel.open("a", f"127.0.0.1:{port}", VM)

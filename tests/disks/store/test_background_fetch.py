@@ -7,7 +7,7 @@ from threading import Event
 
 import pytest
 from msgspec.structs import replace
-from test_storage_hosts import Host, free_port
+from test_storage_hosts import Host
 
 from lucos.api.answers import Status
 from lucos.common.errors import Refused
@@ -29,6 +29,7 @@ from lucos.model.conditions import spare_bytes
 from lucos.monitoring.doctor.checks.services import judge_fetch
 from lucos.storage import protocol
 from support.images.nbd_client import Client
+from support.ports import free_port
 
 CHUNK = 256 << 10
 CHUNKS = {index: random.Random(index).randbytes(CHUNK) for index in (0, 1, 5, 20_000)} | {200: b"z" * CHUNK}

@@ -10,7 +10,7 @@ from resource import RLIM_INFINITY, RLIMIT_FSIZE, prlimit
 
 import pytest
 from msgspec.structs import replace
-from test_storage_hosts import CHUNK, Host, free_port, make_image
+from test_storage_hosts import CHUNK, Host, make_image
 
 from lucos.control.config import AgentConfig, Identity, Images
 from lucos.disks.nbd import protocol as nbd
@@ -35,6 +35,7 @@ from lucos.storage import protocol
 from lucos.storage.workers.fork_server import ForkServer
 from support.images.memory_store import MemoryStore
 from support.images.nbd_client import Client
+from support.ports import free_port
 
 
 @pytest.fixture

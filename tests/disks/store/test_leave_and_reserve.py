@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
-from test_storage_hosts import CHUNK, Host, free_port
+from test_storage_hosts import CHUNK, Host
 
 from lucos.actors import address
 from lucos.api import requests
@@ -49,6 +49,7 @@ from lucos.storage.image_operations import ImageOperations
 from lucos.storage.library import Library
 from lucos.storage.programs.backup import perform
 from lucos.storage.repository.repository import quiet
+from support.ports import free_port
 
 MIB = 1 << 20
 DRIVE_BYTES = 40 * MIB

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from test_storage_hosts import CHUNK, DATA, Host, free_port, make_image
+from test_storage_hosts import CHUNK, DATA, Host, make_image
 
 from lucos.actors.disks import ImageTask, Verb
 from lucos.common.errors import Refused
@@ -25,6 +25,7 @@ from lucos.images.stores import StoreAway, StoreFailed
 from lucos.lab.processes import wait_until
 from lucos.storage import protocol
 from support.images.memory_store import MemoryStore
+from support.ports import free_port
 
 
 def closed_disk(blobs: Blobs, folder: Path) -> None:

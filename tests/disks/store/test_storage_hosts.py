@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import os
 import shutil
-import socket
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import closing
@@ -33,6 +32,7 @@ from lucos.storage.daemon import ServiceSettings, serve
 from lucos.storage.jobfiles import JobFiles
 from lucos.storage.library import Library
 from support.images.memory_store import MemoryStore
+from support.ports import free_port
 
 CHUNK = 64 * 1024
 DATA = b"\1" * CHUNK + b"\2" * CHUNK + bytes(CHUNK) + b"\3" * CHUNK
@@ -79,12 +79,6 @@ class SilentStore(MemoryStore):
         if self.away:
             raise StoreAway("no answer")
         return super().has(keys)
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port: int = probe.getsockname()[1]
-        return port
 
 
 class Host:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing, suppress
@@ -27,6 +26,7 @@ from lucos.storage import protocol
 from lucos.storage.daemon import ServiceSettings, serve
 from lucos.storage.workers.fork_server import ForkServer
 from support.images.nbd_client import Client
+from support.ports import free_port
 
 CHUNK = 64 * 1024
 DATA = b"\1" * CHUNK + b"\2" * CHUNK + bytes(CHUNK) + b"\3" * CHUNK
@@ -38,8 +38,7 @@ class Servers:
 
     def __init__(self, folder: Path, forks: ForkServer) -> None:
         self.forks = forks
-        with socket.create_server((HOSTS["h1"], 0)) as probe:
-            self.port = probe.getsockname()[1]
+        self.port = free_port()
         self.folder = folder
         self.settings = {
             node: ServiceSettings(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import resource
-import socket
 import ssl
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -21,6 +20,7 @@ from lucos.common.retries import Attempts
 from lucos.images.formats import download
 from lucos.images.formats.checksums import find_checksum
 from lucos.images.formats.download import name_in, opened
+from support.ports import free_port
 
 MIB = 1024 * 1024
 DATA = Random(1).randbytes(3 * MIB + 17)
@@ -227,8 +227,7 @@ def test_what_is_wrong_with_an_address_is_said(web: Web, fetch: Callable[..., by
     with pytest.raises(InputError, match="begins with https: or http:"):
         name_in("ftp://127.0.0.1/disk.img")
     assert "with a password" in refused("http://me:secret@127.0.0.1/disk.img").message
-    with socket.create_server(("127.0.0.1", 0)) as closed:
-        port = closed.getsockname()[1]
+    port = free_port()
     assert "Connection refused" in refused(f"http://127.0.0.1:{port}/disk.img").message
     web.files["/disk.img"] = b""
     web.release = ""

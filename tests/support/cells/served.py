@@ -9,7 +9,7 @@ from lucos.api import Client
 from lucos.api.web import WebSettings
 from lucos.control.web_settings import SETTINGS
 from support.cells import cells
-from support.web_luc import free_port
+from support.ports import free_port
 
 
 class ServedCells:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -25,6 +24,7 @@ from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.storage import protocol
 from lucos.storage.settings import ServiceSettings
 from support.images.nbd_client import Client
+from support.ports import free_port
 
 BLOCK, BLOCKS = 4096, 256
 IMAGE = Random(1).randbytes(BLOCK * BLOCKS)
@@ -38,8 +38,7 @@ daemon.main()
 
 class Service:
     def __init__(self, folder: Path, name: str, changes: str = "", tls: bool = False) -> None:
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            self.peer = Peer(name, *probe.getsockname())
+        self.peer = Peer(name, "127.0.0.1", free_port())
         guests, store = folder / name / "guests", str(folder / "store")
         files = (
             Certificates(folder / "ca.pem", *issue_certificate(folder, name, ["127.0.0.1"])) if tls else None

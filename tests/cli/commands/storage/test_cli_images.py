@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket
 import subprocess
 import sys
 import time
@@ -32,6 +31,7 @@ from lucos.images.stores import FileStore
 from lucos.images.stores.chunk_server import ChunkServer, store_handlers
 from lucos.storage.library import Library
 from support.images.image_server import serving
+from support.ports import free_port
 
 Luc = Callable[..., Any]
 MIB = 1024 * 1024
@@ -411,8 +411,7 @@ def test_every_host_of_a_cluster_uses_the_same_images(
     luc: Luc, web: str, disk: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """h1 has had an image since before it began a cluster, and offers its folder; h2 has joined."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = free_port()
     (tmp_path / "state").rename(tmp_path / "h1")
     stores = Images((f"luc://127.0.0.1:{port}",), port=port)
     for node, address in (("h1", "127.0.0.1"), ("h2", "127.0.0.2")):
