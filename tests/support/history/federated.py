@@ -482,7 +482,6 @@ def simulate_sites(
 
 def simulate_shops(seed: int) -> FederatedBackend:
     """Sites of one host, and mostly operations between sites."""
-    # A set of classes has another order in each process, so a seed would not repeat its history.
     between = [*SITE_DRAWS, requests.Apply, requests.Stop, requests.Start, requests.Checkpoint]
     steps = [{requests.Run}] * 2 + [between] * 10
     return simulate_sites(seed, steps, dict.fromkeys(SITES[: 2 + seed % 2], 1))

@@ -104,7 +104,8 @@ class History:
                     backend.fail("the model", f"the drain has left {left} on {host}")
 
     def _command(self, operations: Collection[Operation]) -> Command:
-        draw, weights = self._draw, {it: self._weights[it] for it in operations if it in self._weights}
+        # A set of classes has another order in each process, so its order must not decide the draw.
+        draw, weights = self._draw, {it: each for it, each in self._weights.items() if it in operations}
         draw.number += 1
         if requests.Run in weights and not draw.state.vms:
             weights[requests.Run] *= 50
