@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import ExitStack
 from unittest.mock import AsyncMock, MagicMock
 
@@ -15,6 +16,7 @@ from lucos.hypervisors.simulated.crossings import Crossings
 from lucos.model.vefile import VeFile
 from lucos.simulator.invariants.cluster import InvariantViolated
 from lucos.sites.copies import origin
+from lucos.sites.handover import cells as handover
 from lucos.sites.spans import renames
 from lucos.volumes.records import VOLUMES
 from support.history.draws import Command
@@ -360,3 +362,18 @@ def test_a_stopped_ve_migrates_to_its_own_site_without_a_fault(sites):
     do(sites, "lyon", requests.Run(file=VeFile(TILL)))
     do(sites, "lyon", requests.Stop("a"))
     assert sites.ask(requests.Migrate("a", "lyon"), "lyon").note == "it is in lyon already"
+
+
+def test_a_stopped_vm_migrates_although_its_standby_copy_uploads_its_disk_meanwhile(sites, monkeypatch):
+    send_stopped = handover.cargo.send_stopped
+
+    async def slowly(*arguments):
+        await send_stopped(*arguments)
+        await asyncio.sleep(120.0)
+
+    monkeypatch.setattr(handover.cargo, "send_stopped", slowly)
+    do(sites, "hq", requests.Run(file=VeFile(TILL + '[reliability]\nstandby = "every 1 min to lyon"')))
+    sites.pass_time(20.0)
+    do(sites, "hq", requests.Stop("a"))
+    do(sites, "hq", requests.Migrate("a", "lyon"))
+    do(sites, "lyon", requests.Start("a"))

@@ -668,6 +668,11 @@ class Lineage(msgspec.Struct, frozen=True, omit_defaults=True):
         safe = replace(safe, came_from="", backed_up=False, asynchronous=False)
         return self.put(safe).add(VolumeState.DELETED, disk=disk, hosts=volume.hosts, why=Why.REPLACED)
 
+    def is_spare(self, volume: Volume) -> bool:
+        """Whether this entry is only the disk that the current volume has left after its upload."""
+        spare = self.current.spare if self.current else ""
+        return bool(spare) and (volume.state, volume.disk) == (VolumeState.DELETED, spare)
+
     def delete(self, volume: Volume) -> Lineage:
         """Delete a volume from the trash, with its twins. This is the only way to delete data."""
         twins = (it for it in self.trash if it.twin_of == volume.id)

@@ -175,12 +175,13 @@ class SourceCell(AgentCell):
 
         before = await self._stopped_volumes()
         await cargo.send_stopped(self._agent, move, self.host, report)
-        if await self._stopped_volumes() != before:
+        if await self._stopped_volumes() - before:
             raise Refused(f"another command has changed the disks of {move.vm}")
 
-    async def _stopped_volumes(self) -> list[str]:
-        """The ids of the VM's volumes. A command that replaces data adds a volume to the trash.
+    async def _stopped_volumes(self) -> set[tuple[str, bool]]:
+        """The ids of the VM's volumes, and whether each is in the trash. To replace data adds an entry.
 
+        The disk that an upload has left is no change: a standby copy or a backup may upload at any time.
         Raises if the VM has started before the offer. A later start removes the offer.
         """
         agent, vm = self._agent, self._vm
@@ -188,7 +189,12 @@ class SourceCell(AgentCell):
         if not (span and part and vm in part.off and described(span.spec(vm)) in map(described, part.vms)):
             raise Refused(f"another command has started or changed {vm}")
         lineages = [await VOLUMES.get(agent, f"{name}/") for name in volumes_of([span.spec(vm)])]
-        return [volume.id for lineage in lineages if lineage for volume in lineage.volumes]
+        return {
+            (volume.id, bool(volume.why))
+            for lineage in filter(None, lineages)
+            for volume in lineage.volumes
+            if not lineage.is_spare(volume)
+        }
 
     async def _send_guest(self, move: Move) -> None:
         warming = asyncio.create_task(self._keep_warm(move.peer))
