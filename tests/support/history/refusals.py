@@ -33,7 +33,7 @@ class Refusal(Enum):
         r"a V[ME] that is \w+ cannot",
         r"has no VMs that run",
         r"no host has the disk|cannot be read on \S+ now",
-        r"is not stopped",
+        r"is not stopped|is being stopped|is in use, or is being restored",
         r"has ended already|is being removed",
         r"h\d is draining",
         r"is not on h\d",
@@ -60,7 +60,7 @@ class Refusal(Enum):
     STALE = (
         "Another command has changed the VE since the plan, or since the command to undo.",
         r"has changed since|another command has changed \w+ meanwhile",
-        r"since the plan was made",
+        r"since the plan was made|has migrated meanwhile",
         r"has not finished in all its sites|still has an earlier network",
         r"was changed (or started again )?since luc rm",
     )
