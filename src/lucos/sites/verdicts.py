@@ -242,10 +242,10 @@ class Verdicts(Controller):
     async def _carry_out(self, peer: str, verdict: Verdict, protected: dict[str, Protected]) -> bool:
         """Returns whether nothing is left to do. Else the next contact retries, and the issuer alerts."""
         agent, issuer = self._agent, verdict.issuer
+        record = protected.get(verdict.recovery.id) if verdict.recovery else None
         try:
             if verdict.loss:
                 return await lost_parts.stop_part(agent, issuer, verdict.loss, relayed=issuer != peer)
-            record = verdict.recovery and protected.get(verdict.recovery.id)
             if (
                 verdict.recovery
                 and record
@@ -254,5 +254,5 @@ class Verdicts(Controller):
             ):
                 await origin.supersede(origin.own_context(agent), record, verdict.recovery)
         except LucError:
-            return False
+            return bool(record and record.superseded)  # no horizon keeps a repeated order valid
         return True

@@ -272,7 +272,10 @@ class HeldCopy(msgspec.Struct, frozen=True):
 
 
 class Holdings(msgspec.Struct, frozen=True):
-    """`running` says since when this site has each of `HeldCopy.vms`. `sent` are copied to the lost site."""
+    """`running` says since when this site has each of `HeldCopy.vms`; 0 if the VM has no standby copy.
+
+    `sent` are copied to the lost site.
+    """
 
     copies: tuple[HeldCopy, ...]
     running: dict[str, float]

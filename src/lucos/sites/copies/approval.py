@@ -32,7 +32,7 @@ from lucos.model.vm.durability import standby_of
 from lucos.sites.copies import ended, holder
 from lucos.sites.copies.messages import protect_command, with_standby
 from lucos.sites.copies.profile import note_partners
-from lucos.sites.copies.records import PROTECTED, Protected
+from lucos.sites.copies.records import PROTECTED, RECOVERIES, Protected, next_id
 from lucos.sites.copies.renames import protected_ves
 from lucos.sites.copies.steps import BRIEF_S, step, step_operation
 
@@ -157,12 +157,15 @@ async def hold_recovered(agent: AgentComponents, record: Protected, name: str) -
     """The admin's order that has stopped a VE here also approves a copy from the site that now runs it."""
     if is_ve_name(name) and record.site in agent.sites.cells and (ve := await VES.get(agent, record.ve)):
         largest_bytes = max(await disk_sizes_bytes(agent, ve), default=0)
-        new = holder.standby_for(
-            agent, record.site, requests.HoldStandby(as_new(without_absent_vms(ve)), record.id, largest_bytes)
-        )
+        request = requests.HoldStandby(as_new(without_absent_vms(ve)), next_id(record.id), largest_bytes)
+        new = holder.standby_for(agent, record.site, request)
         new = replace(new, ve=replace(new.ve, name=name))
         old = await STANDBYS.get(agent, new.name)
         if not old or old.ended_s:
+            # The VE had come from that site, which has obeyed this site's order since.
+            await RECOVERIES.update(
+                agent, new.name, lambda it: None if it and next_id(it.id) == record.id else it
+            )
             await holder.hold(agent, new)
 
 

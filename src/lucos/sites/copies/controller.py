@@ -21,7 +21,7 @@ from lucos.control.controller import Controller
 from lucos.disks.mirrors.transfer import Throttle
 from lucos.environments.records.ves import VES
 from lucos.model.vm.durability import standby_of
-from lucos.sites.copies import ended, holder, images, messages, origin, recovery, transfer
+from lucos.sites.copies import holder, images, messages, origin, recovery, transfer
 from lucos.sites.copies.obstacles import Obstacles
 from lucos.sites.copies.records import PROTECTED, SENDER, Protected
 from lucos.sites.copies.renames import protected_ves
@@ -94,7 +94,7 @@ class SiteCopies(Controller):
     async def _expire(self) -> None:
         with suppress(Unreachable):
             await recovery.expire(self._agent)
-            await ended.forget_deleted(self._agent)
+            await origin.forget_ended(self._agent)
 
     async def _visit(self, site: str, records: list[Protected]) -> None:
         agent, context, failure, recovered = self._agent, self._context, None, {}

@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 from msgspec.structs import replace
 
-from lucos.common.errors import LucError
-from lucos.control.components import AgentComponents
 from lucos.environments.records.ves import VES
 from lucos.registry.client import Caller
-from lucos.sites.copies import messages
 from lucos.sites.copies.records import ENDED_COPIES, PROTECTED, Protected
 from lucos.sites.copies.renames import protected_ves
 
 
 async def remember(agent: Caller, record: Protected) -> None:
-    """Call before the record is deleted or replaced."""
+    """Call before the record is deleted or replaced. A holder keeps one copy for each name."""
     await ENDED_COPIES.update(agent, record.id, lambda _: replace(record, ended=True))
+    for older in await ENDED_COPIES.values(agent):
+        if older.name == record.name and older.id != record.id:
+            await ENDED_COPIES.delete(agent, older.id)
 
 
 async def remember_replaced(agent: Caller, new: Protected) -> None:
@@ -31,16 +29,6 @@ async def recoverable(agent: Caller) -> dict[str, Protected]:
     ended = [it for it in await ENDED_COPIES.values(agent) if it.id not in found]
     ves = await VES.values(agent) if ended else ()
     for it in ended:
-        found[it.id] = replace(it, ve=next((ve.name for ve in ves if it.has_vms_of(ve)), it.ve))
+        name = next((ve.name for ve in ves if it.has_vms_of(ve)), it.ve)
+        found[it.id] = replace(it, ve=name, former_names=it.former_names or (it.ve,))
     return found
-
-
-async def forget_deleted(agent: AgentComponents) -> None:
-    """Only the holder knows when a copy is gone: none expires while this site is unreachable."""
-    ended = await ENDED_COPIES.values(agent)
-    for site in sorted({it.site for it in ended}):
-        with suppress(LucError):  # such as from release 0.4.0
-            is_member = site in agent.sites.cells
-            held = await agent.sites.call(site, messages.HELD, None, frozenset[str]) if is_member else ()
-            for gone in (it for it in ended if it.site == site and it.id not in held):
-                await ENDED_COPIES.delete(agent, gone.id)

@@ -313,10 +313,7 @@ async def recoveries(agent: AgentComponents, peer: str, _request: None) -> list[
 
 
 async def held_ids(agent: AgentComponents, peer: str, _request: None) -> list[str]:
-    """Of the peer's copies that this cell can recover, or has recovered."""
-    prefix = _name(agent, peer, "")
-    copies = [it.id for it in await STANDBYS.values(agent, prefix)]
-    return copies + [it.id for it in await RECOVERIES.values(agent, prefix)]
+    return [it.id for it in await STANDBYS.values(agent, _name(agent, peer, ""))]
 
 
 def _name(agent: AgentComponents, peer: str, ve: str) -> str:

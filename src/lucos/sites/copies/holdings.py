@@ -44,9 +44,8 @@ async def list_copies(context: Context, request: requests.ListCopies) -> Holding
     records = await protected_ves(agent)
     since_s = {it.ve: it.first_copied_s for it in records if it.first_copied_s and not it.superseded}
     running = {
-        vm: unix_s() if ve.span else since_s.get(ve.name, unix_s())
+        vm: (unix_s() if ve.span else since_s.get(ve.name, unix_s())) if ve.reliability.standby else 0.0
         for ve in ves.values()
-        if ve.reliability.standby
         for vm in _identities(replace(ve, vms=ve.on))
     }
     sent = (it.ve for it in records if it.site == site and it.ve in ves and not it.superseded)
@@ -110,12 +109,15 @@ def best_copies(copies: Iterable[HeldCopy]) -> list[HeldCopy]:
 
 
 def running_elsewhere(holdings: Mapping[str, Holdings], copy: HeldCopy) -> list[str]:
-    """As `SITE/VM`. A VM that has run beside the copied one is another VM, restored from the same backup."""
+    """As `SITE/VM`. A VM that has run beside the copied one is another VM, restored from the same backup.
+
+    That is unknown for an ended copy, whose VE may have migrated since.
+    """
     return [
         f"{site}/{vm.partition(' ')[0]}"
         for site, each in holdings.items()
         for vm in copy.vms
-        if vm in each.running and each.running[vm] > copy.data_s - CLOCK_SKEW_S
+        if vm in each.running and (copy.ended_s or each.running[vm] > copy.data_s - CLOCK_SKEW_S)
     ]
 
 

@@ -112,6 +112,23 @@ async def release(context: Context, record: Protected) -> None:
     await PROTECTED.update(agent, record.name, lambda now: None if now and now.id == record.id else now)
 
 
+async def forget_ended(agent: AgentComponents) -> None:
+    """Only the holder knows when a copy is gone: none expires while this site is unreachable."""
+    records = [it for it in (await ended.recoverable(agent)).values() if it.ended]
+    for site in sorted({it.site for it in records}):
+        with suppress(LucError):  # such as from release 0.4.0
+            held, recovered = frozenset[str](), dict[str, Recovery]()
+            if site in agent.sites.cells:
+                held = await agent.sites.call(site, messages.HELD, None, frozenset[str])
+                recovered = await recoveries_in(agent, site)
+            for record in (it for it in records if it.site == site):
+                if recovery := recovered.get(record.id):
+                    if not await VES.record(agent, record.ve):
+                        await _release_names(agent, record, (recovery.held_as,))
+                elif record.id not in held:
+                    await ENDED_COPIES.delete(agent, record.id)
+
+
 async def _release_names(agent: AgentComponents, record: Protected, names: tuple[str, ...]) -> None:
     for name in names:
         await agent.sites.call(record.site, messages.RELEASE, Release(name, record.id), bool, REQUEST_S)
@@ -123,7 +140,7 @@ async def check_signature(agent: AgentComponents, record: Protected, recovery: R
     try:
         await check_verdict(agent, record.site, recovery.proof, messages.PURPOSE, signed, recovery.time_s)
         if record.superseded:  # a stolen site with a revoked credential could stop the VE again and again
-            await check_admin(agent, recovery.proof, messages.PURPOSE, signed)
+            await check_admin(agent, recovery.proof, messages.PURPOSE, signed, recovery.time_s)
     except Refused as error:
         why = f"{record.site} reports a recovery without a valid signature: {error.message}"
         raise Refused(why, hint=f"if {record.ve} runs there: luc stop {record.ve}") from None

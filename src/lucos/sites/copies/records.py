@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from hashlib import blake2b
+
 import msgspec
 
 from lucos.api.auth.signing import Proof
@@ -81,6 +83,11 @@ class Protected(msgspec.Struct, frozen=True):
 
     def has_vms_of(self, ve: VirtualEnvironment) -> bool:
         return any(vm.uuid in self.uuids for vm in ve.vms)
+
+
+def next_id(standby_id: str) -> str:
+    """Of the copy that follows a recovery. With the old id, the old order would stop the recovered VE."""
+    return blake2b(standby_id.encode(), digest_size=16).hexdigest()
 
 
 def uuids_of(ve: VirtualEnvironment) -> tuple[str, ...]:

@@ -39,7 +39,7 @@ from lucos.environments.records.ves import VES
 from lucos.environments.vefile.identity import restore_notes
 from lucos.model import VirtualEnvironment
 from lucos.sites.copies import ended, holder, messages
-from lucos.sites.copies.records import PROTECTED, RECOVERIES, Protected, Recovery, uuids_of
+from lucos.sites.copies.records import PROTECTED, RECOVERIES, Protected, Recovery, next_id, uuids_of
 from lucos.sites.copies.steps import step_operation
 from lucos.sites.liveness import answers
 from lucos.storage.copies.jobs import Publish
@@ -126,7 +126,7 @@ async def _recover(context: Context, standby: Standby, prepared: Prepared, recov
         await RECOVERIES.update(agent, standby.name, lambda _: replace(recovery, finished=True, uuids=uuids))
         await holder.end(agent, standby)
         if recovery.copies_back:
-            record = Protected(ve.name, standby.site, standby.id, unix_s())
+            record = Protected(ve.name, standby.site, next_id(standby.id), unix_s())
             await ended.remember_replaced(agent, record)
             await PROTECTED.update(agent, record.name, lambda _: record)
         await restore_owner(context, ve)

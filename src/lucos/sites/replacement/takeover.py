@@ -7,8 +7,6 @@
 
 from __future__ import annotations
 
-from hashlib import blake2b
-
 import msgspec
 from msgspec.structs import replace
 
@@ -25,7 +23,7 @@ from lucos.environments.records.ves import VES
 from lucos.model import VeState
 from lucos.sites.copies import holder, recovery, transfer
 from lucos.sites.copies.images import only_pull
-from lucos.sites.copies.records import PROTECTED, RECOVERIES, Protected
+from lucos.sites.copies.records import PROTECTED, RECOVERIES, Protected, next_id
 from lucos.sites.copies.steps import step_operation
 from lucos.storage.copies.protocol import Slot, Source, slot_name
 from lucos.storage.library import PULL
@@ -69,9 +67,7 @@ async def take_over_copy(context: Context, request: requests.TakeOverCopy) -> fl
     standby = await agent.sites.call(copy.holder, DESCRIBE, fetch, Standby, REQUEST_S)
     arrived = recovery.copy_of(standby, options.before_s)
     arrived = replace(arrived, packed_ve=pack_ve(holder.checked(arrived.ve)))
-    # With the old id, the order that fences the old cell would stop the VE here.
-    standby_id = blake2b(copy.standby_id.encode(), digest_size=16).hexdigest()
-    record = Protected(arrived.ve.name, copy.holder, standby_id, unix_s())
+    record = Protected(arrived.ve.name, copy.holder, next_id(copy.standby_id), unix_s())
     async with only_pull(context, f"{record.ve}+standby"):
         if not await _has_created(agent, record):
             await recovery.prepare(context, options, standby, arrived)

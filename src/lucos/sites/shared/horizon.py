@@ -108,9 +108,13 @@ async def check_verdict(
         raise Unauthenticated("its session had ended")
 
 
-async def check_admin(agent: AgentComponents, proof: Proof, purpose: str, payload: bytes) -> None:
+async def check_admin(
+    agent: AgentComponents, proof: Proof, purpose: str, payload: bytes, at_s: float = 0.0
+) -> None:
     """Call this before issuing a verdict: root's login outlasts the revocation of its token."""
     copy = await require_copy(agent)
-    user, role, _ = verify(access_in(copy.log.entries, copy.revoked), proof, purpose, payload, unix_s())
+    user, role, _ = verify(
+        access_in(copy.log.entries, copy.revoked), proof, purpose, payload, at_s or unix_s()
+    )
     if role != Role.GOVERN:
         raise Forbidden(f"{user} is no admin of all sites", hint="luc site login, with an admin's token")
