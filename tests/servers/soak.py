@@ -145,6 +145,9 @@ class Soak:
         """Histories, then a rest. That is without books, whose replica may be on any host by then."""
         luc, idle = self._luc, self._backend({}, 0.0)
         luc.run("books", more=WRITES + 'restart = "on-failure"')
+        for host in SITES["hq"]:  # or an agent loads 7 MiB of code only when it first summarises the site
+            with self._attempt(f"the analysis of host failures on {host}"):
+                luc.luc(host, "site ls")
         idle.clear(self._attempt)
         self._run_histories(duration_s, faults)
         with self._attempt("the last boot of books"):
