@@ -60,7 +60,7 @@ class Refusal(Enum):
     STALE = (
         "Another command has changed the VE since the plan, or since the command to undo.",
         r"has changed since|another command has changed \w+ meanwhile",
-        r"since the plan was made|has migrated meanwhile",
+        r"since the plan was made|has migrated meanwhile|the migration of \w+ has ended meanwhile",
         r"has not finished in all its sites|still has an earlier network",
         r"was changed (or started again )?since luc rm",
     )
