@@ -377,3 +377,17 @@ def test_a_stopped_vm_migrates_although_its_standby_copy_uploads_its_disk_meanwh
     do(sites, "hq", requests.Stop("a"))
     do(sites, "hq", requests.Migrate("a", "lyon"))
     do(sites, "lyon", requests.Start("a"))
+
+
+def test_a_stopped_vm_keeps_its_data_disk_during_its_migration(sites, monkeypatch):
+    send_stopped = handover.cargo.send_stopped
+
+    async def then_detach(*arguments):
+        await send_stopped(*arguments)
+        with pytest.raises(LucError, match="migrating"):
+            await sites.federation.agents["h1"].submit(requests.DetachDisk("d"))
+
+    monkeypatch.setattr(handover.cargo, "send_stopped", then_detach)
+    do(sites, "hq", requests.Run(file=VeFile(TILL + '[[disk]]\nname = "d"\nvm = "x"\nsize_gib = 1\n')))
+    do(sites, "hq", requests.Stop("a"))
+    do(sites, "hq", requests.Migrate("a", "lyon"))

@@ -46,6 +46,8 @@ from lucos.environments.records.disk_claims import (
     read_disks,
     undone,
 )
+from lucos.environments.records.moves import MOVES
+from lucos.environments.records.spans import check_not_moving
 from lucos.environments.records.ves import amend
 from lucos.environments.waiting.obstacles import check_no_checkpoint, check_still
 from lucos.environments.waiting.queue import Occupied
@@ -165,6 +167,8 @@ async def _detach(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
         if ve and spec:
             check_unprotected(ve, [vm], f"lose its disk {name}")
             check_still(survey, ve.name, [vm])
+            if ve.is_part and (move := await MOVES.get(ctx.calls, vm)) and move.owner is None:
+                check_not_moving({vm: move.peer})  # the disk could change and return after its transfer
             check_no_checkpoint(survey, ve.name, [vm])  # closing the disk would abort its upload
             if serial := _serial_in(spec, record):
                 former = spec.uuid, serial
