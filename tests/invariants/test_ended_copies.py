@@ -158,6 +158,17 @@ def test_the_origin_remembers_one_copy_for_each_name(shop):
     assert len(shop.records(LYON, ENDED_COPIES)) == 1
 
 
+def test_a_copy_is_remembered_although_another_ve_has_had_its_name_in_the_origin_alone(shop):
+    shop.type("lyon", UNPROTECT, requests.Rename("a", "old", restart=True))
+    shop.type("lyon", requests.Run(file=VeFile(COPIED.replace('"a"', '"b"'))))
+    shop.lose("hq")
+    shop.type("lyon", requests.Rename("b", "a", restart=True))
+    shop.bring_back("hq")
+    shop.type("lyon", requests.Delete("a"))
+    shop.lose_and_recover()
+    assert shop.running == {"a.x": [HQ]}
+
+
 @pytest.mark.slow
 def test_the_order_ends_with_the_ve_that_it_has_stopped(shop):
     shop.type("lyon", UNPROTECT)

@@ -11,9 +11,9 @@ from lucos.sites.copies.renames import protected_ves
 
 
 async def remember(agent: Caller, record: Protected) -> None:
-    """Call before the record is deleted or replaced. A holder keeps one copy for each name."""
+    """Call before the record is deleted or replaced. A holder keeps one copy for each name that it knows."""
     await ENDED_COPIES.update(agent, record.id, lambda _: replace(record, ended=True))
-    for older in await ENDED_COPIES.values(agent):
+    for older in () if record.former_names else await ENDED_COPIES.values(agent):
         if older.name == record.name and older.id != record.id:
             await ENDED_COPIES.delete(agent, older.id)
 

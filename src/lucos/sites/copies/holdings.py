@@ -111,13 +111,14 @@ def best_copies(copies: Iterable[HeldCopy]) -> list[HeldCopy]:
 def running_elsewhere(holdings: Mapping[str, Holdings], copy: HeldCopy) -> list[str]:
     """As `SITE/VM`. A VM that has run beside the copied one is another VM, restored from the same backup.
 
-    That is unknown for an ended copy, whose VE may have migrated since.
+    The VE of an ended copy may have migrated since, so a VM without a standby copy counts too.
     """
     return [
         f"{site}/{vm.partition(' ')[0]}"
         for site, each in holdings.items()
         for vm in copy.vms
-        if vm in each.running and (copy.ended_s or each.running[vm] > copy.data_s - CLOCK_SKEW_S)
+        if (since_s := each.running.get(vm)) is not None
+        and (since_s > copy.data_s - CLOCK_SKEW_S if since_s else copy.ended_s)
     ]
 
 
