@@ -71,6 +71,7 @@ class History:
             if operation.__name__ not in backend.unsupported
         }
         self._rebalancing: set[str] = set()
+        self._just_rebalanced: set[str] = set()
 
     def run(self, steps: Sequence[Collection[Operation]] = ANY_STEPS) -> None:
         """Each step draws among its operations."""
@@ -150,13 +151,17 @@ class History:
             )
 
     def _moved_by_cluster(self, events: Iterable[Event]) -> set[str]:
-        """The VMs that were in a migration that no user asked for."""
-        moved = set(self._rebalancing)
+        """The VMs that were in a migration that no user asked for.
+
+        The events are read after the state, so only the next state may show the end of a migration.
+        """
+        moved, self._just_rebalanced = self._rebalancing | self._just_rebalanced, set()
         for event in events:
             if event.kind == EventKind.MIGRATION_START and event.data["reason"] != "asked to migrate":
                 self._backend.counts["migrations by the cluster"] += 1
                 self._rebalancing.add(event.subject)
                 moved.add(event.subject)
             elif event.kind in (EventKind.MIGRATION_END, EventKind.MIGRATION_FAILED):
+                self._just_rebalanced |= self._rebalancing & {event.subject}
                 self._rebalancing.discard(event.subject)
         return moved

@@ -56,7 +56,7 @@ class ServersBackend:
         self.counts, self._servers, self._seed = counts, servers, seed
         self._random, self._hosts = Random(f"{seed}/servers"), [*servers.machines]
         self._began_s = time.time()
-        self._heard_s: dict[str, float] = {}  # by host, the time of its last event
+        self._heard: set[str] = set()
         self._state = State()
         self._marks: dict[str, str] = {}  # by volume, the last that was flushed
         self._saved: dict[str, dict[str, str]] = {}  # the marks of checkpoints and backups, by note or id
@@ -237,11 +237,11 @@ class ServersBackend:
             self._serials |= {disk.name + OF_DISK: disk.seen_as for vm in ve.vms for disk in vm.disks}
 
     def _new_events(self, host: str) -> list[Event]:
+        """Hosts answer at different times, so a new event may be older than the last one of another host."""
         events: list[Event] = []
-        heard_s = self._heard_s.get(host, self._began_s)
-        self._servers.client(host).call(requests.Events(heard_s, 1000), on_event=events.append)
-        events = [it for it in events if it.time_s > heard_s]
-        self._heard_s[host] = max((it.time_s for it in events), default=heard_s)
+        self._servers.client(host).call(requests.Events(self._began_s, 1000), on_event=events.append)
+        events = [it for it in events if repr(it) not in self._heard]
+        self._heard.update(map(repr, events))
         return events
 
 
