@@ -113,8 +113,9 @@ class Cells(LibvirtDriver):
         assert sent.ok, sent.error
 
     async def decide(self, winner, key):
-        for _ in range(2):
-            answer = await self.client.ask(ContinueVm, VM, key, host=winner)
+        """The decision and the reminders of other hosts arrive at once, and one comes late."""
+        release = partial(self.client.ask, ContinueVm, VM, key, host=winner)
+        for answer in (*await asyncio.gather(release(), release(), release()), await release()):
             assert answer.ok, answer.error
         await self.client.perform(Kill(VM, OTHER[winner]), OTHER[winner])
         await self.until(

@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack, closing
 from functools import partial
 from hmac import compare_digest
 from typing import Any, Literal, NamedTuple, TypeVar
+from weakref import WeakValueDictionary
 
 import msgspec
 from msgspec.structs import replace
@@ -70,6 +71,7 @@ class Crossings:
         self._running: dict[str, _Running] = {}
         self._disk_streams: dict[str, asyncio.Future[ByteStream]] = {}
         self._killed: dict[str, Crossing] = {}  # until libvirt reports the end
+        self._releases = WeakValueDictionary[str, asyncio.Lock]()
 
     async def close(self) -> None:
         for vm in [*self._running]:
@@ -169,6 +171,11 @@ class Crossings:
     # --- Both -------------------------------------------------------------------------------------------
 
     async def release(self, request: ContinueVm) -> None:
+        """The decision and a reminder may come at once, and libvirt refuses to resume a guest twice."""
+        async with self._releases.setdefault(request.vm, asyncio.Lock()):
+            await self._release(request)
+
+    async def _release(self, request: ContinueVm) -> None:
         vm = request.vm
         if vm in self._running and self._running[vm].key == request.key and not self.holds.awaits(vm):
             await self.abort(vm)
