@@ -136,9 +136,13 @@ def test_the_first_order_does_not_stop_a_ve_that_was_recovered_there_and_back(sh
     assert not record.error
 
 
-def test_a_renamed_ve_obeys_an_order_as_release_0_4_0_has_stored_it(shop, monkeypatch):
+def store_orders_as_release_0_4_0(monkeypatch):
     recovery_of = recovery.recovery_of
     monkeypatch.setattr(recovery, "recovery_of", lambda *it: replace(recovery_of(*it), held_as=""))
+
+
+def test_a_renamed_ve_obeys_an_order_as_release_0_4_0_has_stored_it(shop, monkeypatch):
+    store_orders_as_release_0_4_0(monkeypatch)
     shop.type("lyon", UNPROTECT, RENAME)
     shop.lose_and_recover()
     assert shop.running == {"a.x": [HQ]}
@@ -170,7 +174,10 @@ def test_a_copy_is_remembered_although_another_ve_has_had_its_name_in_the_origin
 
 
 @pytest.mark.slow
-def test_the_order_ends_with_the_ve_that_it_has_stopped(shop):
+@pytest.mark.parametrize("is_old", [False, True], ids=["current", "0.4.0"])
+def test_the_order_ends_with_the_ve_that_it_has_stopped(shop, monkeypatch, is_old):
+    if is_old:
+        store_orders_as_release_0_4_0(monkeypatch)
     shop.type("lyon", UNPROTECT)
     shop.lose_and_recover()
     shop.type("lyon", requests.Delete("a"))

@@ -124,7 +124,7 @@ async def forget_ended(agent: AgentComponents) -> None:
             for record in (it for it in records if it.site == site):
                 if recovery := recovered.get(record.id):
                     if not await VES.record(agent, record.ve):
-                        await _release_names(agent, record, (recovery.held_as,))
+                        await _release_names(agent, record, (_held_name(record, recovery),))
                 elif record.id not in held:
                     await ENDED_COPIES.delete(agent, record.id)
 
@@ -134,8 +134,13 @@ async def _release_names(agent: AgentComponents, record: Protected, names: tuple
         await agent.sites.call(record.site, messages.RELEASE, Release(name, record.id), bool, REQUEST_S)
 
 
+def _held_name(record: Protected, recovery: Recovery) -> str:
+    """An order of release 0.4.0 does not say under which name the holder has the copy."""
+    return recovery.held_as or next(iter(record.former_names), record.ve)
+
+
 async def check_signature(agent: AgentComponents, record: Protected, recovery: Recovery) -> None:
-    name = recovery.held_as or next(iter(record.former_names), record.ve)
+    name = _held_name(record, recovery)
     signed = messages.signed_bytes(agent.sites.name, record.site, name, record.id, recovery.time_s)
     try:
         await check_verdict(agent, record.site, recovery.proof, messages.PURPOSE, signed, recovery.time_s)
