@@ -10,8 +10,9 @@ import pytest
 
 from lucos.disks.guest.generations import Generations
 from lucos.images.blobs import Blobs
+from lucos.images.blobs.catalogue import Catalogue
 from lucos.images.blobs.maintenance.garbage_collection import collect
-from lucos.images.blobs.maintenance.repair import repair
+from lucos.images.blobs.maintenance.repair import repair, take_in
 from support.images.memory_store import MemoryStore
 
 
@@ -73,6 +74,23 @@ def test_a_collection_deletes_copies_whose_deletion_a_store_has_missed(blobs: Bl
     blobs.providers.all[0].store.put([("lives/shop.web", b"b"), ("journals/shop.web/c", b"h2 192.0.2.2:1")])
     collect(blobs)
     assert (keys(blobs, "lives/"), keys(blobs, "journals/")) == ([["lives/shop.db"]] * 2, [[], []])
+
+
+def test_an_image_that_was_removed_during_a_cut_does_not_return_with_a_new_registry(
+    blobs: Blobs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    repair(blobs)
+    store, catalogue = blobs.providers.all[0].store, Catalogue(blobs)
+    for name in ("kept", "removed"):
+        catalogue.add(name, blobs.create())
+    with monkeypatch.context() as cut:
+        cut.setattr(store, "delete", lambda _keys: None)
+        catalogue.remove("removed")
+    collect(blobs)
+    with closing(Blobs([store], records=MemoryStore("new registry"))) as recovered:
+        take_in(recovered)
+        assert [image.name for image in Catalogue(recovered).all()] == ["kept"]
+        assert Catalogue(recovered).resolve("kept").version.number == 1
 
 
 def test_a_repair_leaves_no_copy_of_what_is_deleted_meanwhile(

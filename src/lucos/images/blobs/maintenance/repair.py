@@ -120,9 +120,9 @@ def _nodes(blobs: Blobs, version: Version) -> bytes:
 
 
 def drop_stale_copies(home: ChunkStore, other: Provider) -> None:
-    """Delete a store's copies of pins and fences that were deleted while it was unreachable."""
+    """Delete a store's copies of the records, except versions, that were deleted while it was away."""
     if home.has([OWNER, REFILLING]) == {OWNER} and _belongs(other, home.get(OWNER)):
-        for prefix in ("pins/", "lives/", "journals/", "verdicts/", "witnesses/"):
+        for prefix in (*RECORDS[:-1], "witnesses/"):
             copies = {entry.key for entry in other.store.list(prefix)}  # first, as in a repair
             other.store.delete(copies.difference(keys_in(home, prefix)))
 
