@@ -20,8 +20,7 @@ from lucos.images.blobs.pending import RESTORES
 from lucos.images.blobs.providers import PREFIXES, Provider
 from lucos.images.stores.base import ChunkStore, NoObject, StoreFailed, StoreFull, keys_in
 
-# Names and pins first: a collection deletes blobs that have none.
-RECORDS = (
+UNVERSIONED = (
     "names/",
     "pins/",
     "tags/",
@@ -34,8 +33,9 @@ RECORDS = (
     "journals/",
     "nvram/",
     RESTORES,
-    "blobs/",
 )
+# Versions last: a collection deletes blobs that have no name and no pin.
+RECORDS = (*UNVERSIONED, "blobs/")
 REFILLING = "refilling"
 """A marker in the home store while its records are being restored."""
 OWNER = "owner"
@@ -103,7 +103,7 @@ def stand_alone(blobs: Blobs, store: ChunkStore) -> None:
             else:
                 data = pack_tombstone(msgspec.structs.replace(latest, number=number))
             store.put([(version_key(blob, number), data)])
-    for prefix in RECORDS[:-1]:
+    for prefix in UNVERSIONED:
         store.put([(entry.key, home.get(entry.key)) for entry in home.list(prefix)])
 
 
@@ -122,9 +122,10 @@ def _nodes(blobs: Blobs, version: Version) -> bytes:
 def drop_stale_copies(home: ChunkStore, other: Provider) -> None:
     """Delete a store's copies of the records, except versions, that were deleted while it was away."""
     if home.has([OWNER, REFILLING]) == {OWNER} and _belongs(other, home.get(OWNER)):
-        for prefix in (*RECORDS[:-1], "witnesses/"):
+        for prefix in (*UNVERSIONED, "witnesses/"):
             copies = {entry.key for entry in other.store.list(prefix)}  # first, as in a repair
-            other.store.delete(copies.difference(keys_in(home, prefix)))
+            if copies:
+                other.store.delete(copies.difference(keys_in(home, prefix)))
 
 
 def _belongs(other: Provider, owner: bytes) -> bool:
