@@ -225,9 +225,12 @@ def recover_registry(config: Path, confirm: Callable[[], None], *, witness_retir
     try:
         if not splitting.held or splitting.switch.prepare_recovery():
             etcd.recover(settings, witness_retired=witness_retired)
-    finally:
+    except BaseException:
         if managed:
-            systemd.start(Path(settings.agent.socket))
+            systemd.start_agent_soon()  # its failure must not hide this error
+        raise
+    if managed:
+        systemd.start(Path(settings.agent.socket))
 
 
 def upgrade(

@@ -17,6 +17,7 @@ from lucos.actors.real.etcd.client import EtcdClient, EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster
 from lucos.actors.real.etcd.registry import EtcdRecords
 from lucos.cluster import etcd
+from lucos.cluster.etcd import recovery
 from lucos.cluster.etcd.health import voters_answering
 from lucos.cluster.etcd.identity import Identity
 from lucos.cluster.etcd.member import client_url, tls
@@ -318,6 +319,46 @@ def test_one_host_goes_on_when_most_that_kept_the_registry_are_gone(tmp_path: Pa
         await until(lambda: etcd.known(h3.config).id == etcd.known(h1.config).id, "h3 takes part")
         assert await h2.get("ve/web") == b"2"
         assert not any(host.refusal for host in luc.by_name.values())
+
+    tell(tmp_path, story)
+
+
+def test_running_hosts_reach_a_recovered_registry_only_when_it_is_whole(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They would miss records, and their writes would fail the recovery."""
+
+    async def story(luc: Hosts) -> None:
+        h1, h2 = luc.add("h1"), luc.add("h2")
+        await h1.begin()
+        await h1.put("ve/web", b"1")
+        h2.join(h1)
+        await until(lambda: "ve/web" in h2.copy(), "a copy on h2")
+        await h1.cut_power()
+        await h2.stop_agent()
+        config = replace(h2.config, agent=replace(h2.config.agent, socket=str(tmp_path / "none.sock")))
+        replies, fill = [], recovery.fill
+
+        def write_as_another_host() -> None:
+            with closing(EtcdRecords(EtcdClient([client_url(config.agent.listen)], tls(h1.config)))) as other:
+                replies.append(other.answer(RegistryPut(1, "ve/web", b"2", 0), time.monotonic() + 1.0))
+
+        def disturbed(*arguments) -> None:
+            write_as_another_host()
+            fill(*arguments)
+            write_as_another_host()
+            if len(replies) == 2:
+                raise InterruptedError
+
+        monkeypatch.setattr(recovery, "fill", disturbed)
+        with pytest.raises(InterruptedError):
+            await asyncio.to_thread(etcd.recover, config)
+        await asyncio.to_thread(write_as_another_host)
+        await asyncio.to_thread(etcd.recover, config)
+        assert [bool(reply.error) for reply in replies] == [True] * 5
+
+        await asyncio.to_thread(write_as_another_host)
+        assert [record.value for record in replies[-1].records] == [b"1"]
 
     tell(tmp_path, story)
 

@@ -69,9 +69,10 @@ def holds_ca_key(config: AgentConfig) -> bool:
     return keeps(config) and not config.agent.witness
 
 
-def begin(config: AgentConfig, registry_id: str = "") -> None:
+def begin(config: AgentConfig, registry_id: str = "", *, hidden: bool = False) -> None:
     """Create the registry with this host as its only member, and wait until it answers; blocks.
 
+    No agent finds a `hidden` registry until `reveal`, as it answers clients at the port of its peers.
     Idempotent. Raises `EnvironmentMissing` without etcd, `Refused` if this host uses a registry on other
     hosts, and `OperationFailed` if the member does not answer.
     """
@@ -88,13 +89,22 @@ def begin(config: AgentConfig, registry_id: str = "") -> None:
         )
     node, address = config.agent.node, config.agent.listen
     new = identity.Identity(registry_id) if registry_id else identity.new_identity(time.time())
+    options = {"initial-cluster-token": new.id}
+    if hidden:
+        options |= {"listen-client-urls": peer_url(address), "listen-peer-urls": url(address, 0, secure=True)}
     try:
-        _start(config, FIRST, {node: peer_url(address)}, {"initial-cluster-token": new.id})
+        _start(config, FIRST, {node: peer_url(address)}, options)
         use(config, KnownRegistry(new.id, {node: client_url(address)}))
         wait(config, new.id)
     except BaseException:
         discard(config)
         raise
+
+
+def reveal(config: AgentConfig) -> None:
+    """Restart a hidden registry at its usual ports, and wait until it answers; blocks."""
+    relocate(config)
+    wait(config, known(config).id)
 
 
 def become(config: AgentConfig, member: int, peers: Mapping[str, str], key: bytes) -> None:
@@ -231,7 +241,7 @@ def replaced_file(config: AgentConfig) -> Path:
 
 def records(config: AgentConfig) -> EtcdRecords:
     """Connect to the records through this host's member. For one thread; the caller closes it."""
-    return EtcdRecords(EtcdClient([client_url(config.agent.listen)], tls(config)))
+    return EtcdRecords(EtcdClient([service(config).variables()["ETCD_LISTEN_CLIENT_URLS"]], tls(config)))
 
 
 def tls(config: AgentConfig) -> SSLContext:

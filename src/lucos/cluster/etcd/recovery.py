@@ -57,12 +57,13 @@ def recover(config: AgentConfig, *, witness_retired: bool = False) -> None:
     old = identity.decode(values.pop(identity.IDENTITY.prefix))
     voters = known(config).members if state_file(config).exists() else {}
     member.discard(config)
-    member.begin(config)
+    member.begin(config, hidden=True)  # running agents still dial this host
     fill(config, {key: recovered_value(key, unpacked(value)) for key, value in values.items()})
     stopped = {HOSTS.name(key) for key, note in values.items() if HOSTS.owns(key) and note}
     _renew_long_leases(config, stopped - voters.keys())
     _name(config, old)
-    saved.unlink()
+    saved.unlink()  # first, or a repeated command would discard what the agents have written since
+    member.reveal(config)
 
 
 def save_replaced(config: AgentConfig) -> Path:
