@@ -100,6 +100,32 @@ def test_a_disk_is_attached_and_detached_while_vms_run(story: Story) -> None:
     story.check()
 
 
+@pytest.mark.parametrize(
+    ("disks", "verb", "hint", "then"),
+    [
+        ((DATA,), "detach", "repeat luc disk detach data", ""),
+        ((), "attach", "repeat luc disk attach data shop.a", "shop.a"),
+    ],
+)
+def test_a_change_whose_answer_was_lost_is_finished_by_its_repetition(story, disks, verb, hint, then):
+    assert not do(story, "create").error
+    assert not story.run(having(environment("shop", "a"), "shop.a", *disks)).error
+    home, (domain,) = story.where("shop.a"), story.luc.fleet.lives("shop.a")
+    asked = "h1" if home != "h1" else "h2"
+    call = story.client.tell(asked, ENVIRONMENTS, partial(ManageDisk, verb=verb, disk=DATA, vm="shop.a"))
+    story.until(lambda: len(domain.spec.disks) != len(disks))
+    story.luc.simulation.nodes[home].crash()
+    failed = story.wait(call)
+    assert failed.error.startswith("it is unknown whether shop.a")
+    assert failed.hint == hint
+    story.mend()
+    story.pass_time(30.0)
+    assert "shop.a has the disk data" in do(story, "rm").error
+    assert not do(story, verb, vm="shop.a").error
+    assert owner(story) == then
+    story.check()
+
+
 def test_a_refused_run_leaves_no_new_disk(story: Story) -> None:
     shop = having(environment("shop", "a"), "shop.a", DATA, DataDisk("typo"))
     assert story.run(shop).error == "there is no disk typo"

@@ -101,6 +101,7 @@ class History:
         self.said = ""
         self.reverted = False
         self.interrupts_in = 0  # ctrl-C is for the next command (1), the one after it (2), or none
+        self._to_repeat = ""  # a change of disks whose error says that its outcome is unknown
         self._permits: list[Permit] = []
         self._deleted: dict[str, Blocks] = {}
         self._began_s = time.time()
@@ -158,6 +159,10 @@ class History:
         if self.interrupts_in > 1 or typed.returncode in INTERRUPTED:
             self.interrupts_in = max(self.interrupts_in - 1, 0)
         code, words = typed.returncode, line.split()
+        if f"hint: repeat luc {line}" in self.said and words[0] == "disk":
+            self._to_repeat = line
+        elif line == self._to_repeat and not code:
+            self._to_repeat = ""
         verb = " ".join(
             [*words[: 1 + (words[0] in _GROUPS)], *re.findall(r"--(?:force|from-store|keep-disks)", line)]
         )
@@ -311,7 +316,8 @@ class History:
             return "start shop"
         disk = next((row for row in self.ask(requests.Disks()) if row.name == "data"), None)
         if disk and disk.vm:
-            return ""
+            return self._to_repeat
+        self._to_repeat = ""
         return f"disk attach data {A}" if disk and self.random.random() < 0.8 else "apply shop.luc --yes"
 
     def _judge(self) -> None:

@@ -140,12 +140,19 @@ async def _attach(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
             disks = (*disks[:-1], replace(disk, life=LAST))
         node, answer = await _set_disks(ctx, survey, ve, spec, disks)
         if answer and not answer.ok:
-            if answer.kind not in UNSURE:
-                await record_change(ctx, ve, vm, disks=spec.disks, slots=spec.slots)
-                await let_go(ctx, ve.name, ve.vms)
+            if answer.kind in UNSURE:
+                raise _unconfirmed(answer, f"{vm} got the disk {name}", f"attach {name} {vm}")
+            await record_change(ctx, ve, vm, disks=spec.disks, slots=spec.slots)
+            await let_go(ctx, ve.name, ve.vms)
             raise from_wire(answer.kind, f"{vm} did not get the disk {name}: {answer.error}")
     ctx.world.emit(EventKind.VM_DISK, vm, f"has the disk {name}")
     return Outcome(name, True, node=node, note=f"{vm} has it")
+
+
+def _unconfirmed(answer: Executed, change: str, command: str) -> LucError:
+    """The disk stays on record for the VM, so no other VM gets it."""
+    message = f"it is unknown whether {change}: {answer.error}"
+    return from_wire(answer.kind, message, f"repeat luc disk {command}")
 
 
 def _serial_in(spec: VmSpec, record: DiskRecord) -> str:
@@ -176,6 +183,8 @@ async def _detach(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
             disks = tuple(disk for disk in spec.disks if disk.name != name)
             node, answer = await _set_disks(ctx, survey, ve, spec, disks)
             if answer and not answer.ok:
+                if answer.kind in UNSURE:
+                    raise _unconfirmed(answer, f"{vm} gave up the disk {name}", f"detach {name}")
                 raise from_wire(answer.kind, f"{vm} still has the disk {name}: {answer.error}")
             await record_change(ctx, ve, vm, disks=disks, slots=_slots_for(survey, spec, disks))
             spec = replace(spec, disks=disks)
