@@ -12,6 +12,7 @@ import os
 import signal
 from pathlib import Path
 
+from lucos.common import syscalls
 from lucos.common.errors import EnvironmentMissing
 from lucos.lab.processes import PATIENCE_S, wait_until
 
@@ -103,12 +104,12 @@ def main_pid(group: Path) -> int | None:
 def signal_process(group: Path, pid: int, number: signal.Signals) -> None:
     """Signal `pid` if it is in `group`; never another process that got its number."""
     try:
-        handle = os.pidfd_open(pid)
+        handle = syscalls.pidfd_open(pid)
     except ProcessLookupError:
         return
     try:
         if pid in pids(group):
-            signal.pidfd_send_signal(handle, number)
+            syscalls.pidfd_send_signal(handle, number)
     except ProcessLookupError:
         pass
     finally:

@@ -17,6 +17,7 @@ from threading import Event
 
 import pytest
 
+from lucos.common import syscalls
 from lucos.common.errors import AlreadyExists, LucError, Refused, Unreachable
 from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.storage import protocol
@@ -25,7 +26,7 @@ from support.storage.services import BLOCK, BLOCKS, IMAGE, Service, filled, serv
 
 @contextmanager
 def exiting(pid: int) -> Iterator[None]:
-    with open(os.pidfd_open(pid), "rb", buffering=0) as process:
+    with open(syscalls.pidfd_open(pid), "rb", buffering=0) as process:
         yield
         assert select.select([process], [], [], PATIENCE_S)[0]
 

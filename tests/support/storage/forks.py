@@ -19,6 +19,8 @@ from pathlib import Path
 from threading import Lock
 from typing import Any, TypeVar
 
+from lucos.common import syscalls
+
 T = TypeVar("T")
 
 MS_BIND = 0x1000
@@ -71,7 +73,7 @@ def in_process(work: Callable[[], T]) -> T:
             outcome = None, error
         pickle.dump(outcome, file)
 
-    with open(os.memfd_create("outcome"), "w+b", buffering=0) as file:
+    with open(syscalls.memfd_create("outcome"), "w+b", buffering=0) as file:
         os.waitpid(fork(answer), 0)
         file.seek(0)
         result, error = pickle.load(file)

@@ -10,6 +10,7 @@ import socket
 from threading import Lock
 from time import monotonic, sleep
 
+from lucos.common import syscalls
 from lucos.common.connections import tcp_info
 from lucos.common.errors import Refused
 from lucos.common.frames import FrameTooLong
@@ -61,7 +62,7 @@ class Encoder:
     """The socket of the source's QEMU, read as frames for the connection `far`."""
 
     def __init__(self, qemu: socket.socket, far: socket.socket, uplink: Uplink) -> None:
-        far.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES)
+        far.setsockopt(socket.IPPROTO_TCP, syscalls.TCP_NOTSENT_LOWAT, UNSENT_BYTES)
         self._qemu, self._far, self._uplink = qemu, far, uplink
         self._due_s = 0.0
         self.sendall, self.shutdown = qemu.sendall, qemu.shutdown

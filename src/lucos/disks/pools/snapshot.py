@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from time import monotonic, sleep
 
+from lucos.common import syscalls
 from lucos.common.cephfs import sync_size
 from lucos.common.plain import amount
 from lucos.disks.mirrors.base import FILE, MirrorState
@@ -204,7 +205,7 @@ class _Copy:
     def _copy_range(self, old: int, new: int, at: int, end: int) -> None:
         while at < end:
             if self._on_server:
-                written = size_bytes = os.copy_file_range(old, new, end - at, at, at)
+                written = size_bytes = syscalls.copy_file_range(old, new, end - at, at)
             else:
                 size_bytes = len(data := os.pread(old, end - at, at))
                 written = write_sparse(new, at, data)

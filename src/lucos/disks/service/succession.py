@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from lucos.common import syscalls
 from lucos.common.errors import OperationFailed
 from lucos.disks.service.qemu_user import QemuUser, reserve
 
@@ -51,7 +52,7 @@ def succeed(pid: int, path: Path, user: QemuUser | None) -> socket.socket:
     """End the service `pid`. Returns a listener, at which the clients of its `path` queue from now on."""
     beside = path.with_suffix(".next")
     with ExitStack() as stack:
-        stack.callback(os.close, process := os.pidfd_open(pid))
+        stack.callback(os.close, process := syscalls.pidfd_open(pid))
         listener = stack.enter_context(socket.socket(socket.AF_UNIX))
         beside.unlink(missing_ok=True)
         listener.bind(str(beside))

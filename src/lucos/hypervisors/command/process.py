@@ -20,6 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from lucos.actors.ports import PANIC, SWITCHED_OFF
+from lucos.common import syscalls
 from lucos.common.atomic_files import write_atomically
 from lucos.common.errors import LucError, OperationFailed, Refused
 from lucos.hypervisors.command import protocol
@@ -232,13 +233,13 @@ class Process:
     def _kill(self) -> None:
         with suppress(ProcessLookupError):
             if self.is_alive:
-                with opened(os.pidfd_open(self.pid)) as handle:
+                with opened(syscalls.pidfd_open(self.pid)) as handle:
                     if self.is_alive:
-                        signal.pidfd_send_signal(handle, signal.SIGKILL)
+                        syscalls.pidfd_send_signal(handle, signal.SIGKILL)
                         readable([handle], None)
 
     def _watch(self) -> None:
-        with suppress(ProcessLookupError), opened(os.pidfd_open(self.pid)) as ended:
+        with suppress(ProcessLookupError), opened(syscalls.pidfd_open(self.pid)) as ended:
             while self.is_alive and not self._released:
                 try:
                     self._listen(ended)

@@ -14,6 +14,7 @@ from typing import IO, TypeVar
 
 import msgspec
 
+from lucos.common import syscalls
 from lucos.common.errors import EnvironmentMissing, LucError, OperationFailed
 from lucos.common.plain import one_line
 from lucos.hypervisors.command.protocol import VERSION, Described, Failed, Usage
@@ -75,7 +76,7 @@ class Program:
         until_s = time.monotonic() + limit_s
         # Files, not pipes: a guest's process may keep them open.
         with _file() as out, _file() as err, self.running(operation, request, out, err) as process:
-            with opened(os.pidfd_open(process.pid)) as ended:
+            with opened(syscalls.pidfd_open(process.pid)) as ended:
                 while not readable([ended], POLL_S):
                     if time.monotonic() > until_s:
                         raise OperationFailed(f"{self.path} {operation} did not end within {limit_s:.0f} s")
@@ -147,7 +148,7 @@ def opened(fd: int) -> Iterator[int]:
 
 
 def _file() -> IO[bytes]:
-    return open(os.memfd_create("luc-program"), "w+b", buffering=0)
+    return open(syscalls.memfd_create("luc-program"), "w+b", buffering=0)
 
 
 def _size(file: IO[bytes]) -> int:

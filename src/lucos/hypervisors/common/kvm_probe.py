@@ -16,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from lucos.common import syscalls
 from lucos.common.atomic_files import write_durably
 from lucos.common.child_processes import ProgramTimedOut, run_program_async
 from lucos.disks.service.qemu_user import QemuUser
@@ -92,7 +93,7 @@ def _read(cache: Path) -> Verdict | None:
 
 async def run_firmware(accel: str, user: QemuUser) -> str:
     """Run the test guest. Return "" on success, else what went wrong."""
-    rom = os.memfd_create("luc-firmware")
+    rom = syscalls.memfd_create("luc-firmware")
     try:
         os.write(rom, FIRMWARE.ljust(_ROM_BYTES - len(_RESET), b"\0") + _RESET)
         done = await run_program_async(

@@ -16,6 +16,7 @@ from pathlib import Path
 from threading import Thread
 from typing import NoReturn
 
+from lucos.common import syscalls
 from lucos.hypervisors.command.plain_qemu import MIB, Failure, run
 from lucos.hypervisors.xen import domains
 from lucos.hypervisors.xen.formats import Json
@@ -72,7 +73,7 @@ class Keeper:
         self._guest = os.open(terminal, os.O_RDWR | os.O_NOCTTY | os.O_NONBLOCK)
         self._has_console = True
         tty.setraw(self._guest)
-        self._qemu = os.pidfd_open(int((self._folder / "pid").read_text()))
+        self._qemu = syscalls.pidfd_open(int((self._folder / "pid").read_text()))
         self._state = "loaded"
 
     def _serve(self, halts: int) -> None:

@@ -20,6 +20,7 @@ from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import IO, cast
 
+from lucos.common import syscalls
 from lucos.common.errors import EnvironmentMissing, InputError, OperationFailed
 from lucos.images.formats.ova import Member
 from lucos.images.formats.qemu import Progress
@@ -184,7 +185,7 @@ def _blocks(path: Path, file: IO[bytes], packer: str) -> Generator[bytes, None, 
 
 def _unpack_lzop(file: IO[bytes]) -> Iterator[bytes]:
     file.seek(0)
-    with open(os.memfd_create("errors"), "w+b") as errors:
+    with open(syscalls.memfd_create("errors"), "w+b") as errors:
         try:
             process = subprocess.Popen(("lzop", "-dc"), stdin=file, stdout=subprocess.PIPE, stderr=errors)
         except FileNotFoundError:

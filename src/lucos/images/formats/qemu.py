@@ -16,6 +16,7 @@ from typing import IO
 
 import msgspec
 
+from lucos.common import syscalls
 from lucos.common.errors import EnvironmentMissing, InputError, OperationFailed
 
 Node = dict[str, object]
@@ -70,7 +71,7 @@ def convert(fd: int, target: Path, format: str, progress: Progress) -> None:
 @contextmanager
 def _started(arguments: Sequence[str], pass_fds: Sequence[int], fine: tuple[int, ...]) -> Iterator[IO[bytes]]:
     # Not a pipe, which would need draining, and not a file, as the drive may be full.
-    with open(os.memfd_create("complaints"), "w+b") as errors:
+    with open(syscalls.memfd_create("complaints"), "w+b") as errors:
         try:
             process = subprocess.Popen(
                 ("qemu-img", *arguments),

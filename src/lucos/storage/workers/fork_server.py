@@ -20,6 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 
+from lucos.common import syscalls
 from lucos.disks.nbd.core.library import unavailable
 from lucos.storage.workers.worker import run_worker
 
@@ -120,7 +121,7 @@ def _serve(sock: socket.socket) -> None:
                 return
             try:
                 pid = _fork(partial(run, links[0]), sock)
-                children[pidfd := os.pidfd_open(pid)] = pid
+                children[pidfd := syscalls.pidfd_open(pid)] = pid
             except OSError as error:
                 sock.send(str(error).encode())
             else:

@@ -12,6 +12,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from threading import Condition, Event, Thread
 
+from lucos.common import syscalls
 from lucos.common.backoff import Backoff
 from lucos.storage.workers.fork_server import ForkServer
 from lucos.storage.workers.host import HOLDER_S, Host, HostSession, Status
@@ -95,7 +96,7 @@ class Supervisor:
     def _signal(self, number: signal.Signals) -> None:
         with self._changed, suppress(ProcessLookupError):
             if self._pidfd is not None:
-                signal.pidfd_send_signal(self._pidfd, number)
+                syscalls.pidfd_send_signal(self._pidfd, number)
 
     def _run(self) -> None:
         pause_s, next_s = 0.0, 0.0
