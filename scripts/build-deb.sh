@@ -7,7 +7,6 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 PYTHONS=(3.11 3.13)
-EXTRAS='lz4 zstandard obstore mfusepy'
 
 vendor=src/lucos/web/static/vendor
 [ -d $vendor ] || { echo "deb: error: the page's libraries are missing: install npm, and run make setup" >&2; exit 1; }
@@ -19,11 +18,9 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 root=$work/root opt=$work/root/opt/luc
 
-mapfile -t needed < <($python -c '
-import tomllib
-print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["dependencies"], sep="\n")')
+for release in "${PYTHONS[@]}"; do $python scripts/package_pins.py "$release" >"$work/$release.pins"; done
 # They take a minute, and change seldom.
-key=$(cat constraints.txt "$0" <(printf '%s\n' "${needed[@]}") | sha256sum | cut -c 1-12)
+key=$(cat "$work"/*.pins "$0" | sha256sum | cut -c 1-12)
 packages=build/packages-$key
 if [ ! -d "$packages" ]; then
     printf 'deb: installing Python packages for Python %s\n' "${PYTHONS[*]}"
@@ -31,11 +28,10 @@ if [ ! -d "$packages" ]; then
     platforms=(--platform manylinux2014_x86_64)
     for libc in 34 28 27 24 17; do platforms+=(--platform "manylinux_2_${libc}_x86_64"); done
     for release in "${PYTHONS[@]}"; do
-        $python -m pip install -q --disable-pip-version-check --no-compile -c constraints.txt \
+        $python -m pip install -q --disable-pip-version-check --no-compile --no-deps -r "$work/$release.pins" \
             --target "$draft/python$release/site-packages" --only-binary=:all: --python-version "$release" \
-            "${platforms[@]}" "${needed[@]}" $EXTRAS </dev/null
-        # pbr, which sushy requires, uses setuptools only in builds.
-        rm -rf "$draft/python$release/site-packages"/{bin,setuptools*,_distutils_hack,distutils-precedence.pth}
+            "${platforms[@]}" </dev/null
+        rm -rf "$draft/python$release/site-packages/bin"
         echo /opt/luc/src >"$draft/python$release/site-packages/luc.pth"
     done
     find "$draft" -type d \( -name tests -o -name __pycache__ \) -prune -exec rm -rf {} +

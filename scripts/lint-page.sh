@@ -8,5 +8,5 @@ static=../../src/lucos/web/static
 find $static -name vendor -prune -o \( -name '*.js' -o -name '*.css' \) -print0 |
     xargs -0 node_modules/.bin/prettier "${1:---check}" --print-width 110 --log-level warn --cache
 mkdir -p build
-../../.venv/bin/python ../../scripts/generate_page_types.py >build/luc.d.ts
+(cd ../.. && .venv/bin/python scripts/generate_page_types.py) >build/luc.d.ts
 node_modules/.bin/tsc

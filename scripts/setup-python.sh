@@ -6,9 +6,10 @@ cd "$(dirname "$0")/.."
 
 say() { printf 'setup: %s\n' "$*"; }
 
-# The package runs on Debian's Python. That is also an optimised build, which pyenv's are not.
-python=/usr/bin/python3
-"$python" -c 'import ensurepip, tomllib' 2>/dev/null || python=python3
+# The project's Python if it is installed, or else Debian's, on which the package runs.
+for python in "python$(<.python-version)" /usr/bin/python3 python3; do
+    if "$python" -c 'import ensurepip, tomllib' 2>/dev/null; then break; fi
+done
 python=${PYTHON:-$python}
 if ! "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
     say "error: Python 3.11 or later is needed, and '$python' is not one; set PYTHON to one" >&2

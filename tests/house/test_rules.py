@@ -101,6 +101,7 @@ def _hosts_configured_here() -> set[str]:
     texts += [
         file.read_text(errors="replace") for file in files if file.is_file() and os.access(file, os.R_OK)
     ]
+    texts = [re.sub(r"(?m)^\s*(#|//).*", "", text) for text in texts]
     hosts = (urlsplit(url).hostname for text in texts for url in re.findall(r"https?://[^\s\"']+", text))
     return {host for host in hosts if host and re.search(r"[a-z].*\.", host)}
 
@@ -253,7 +254,7 @@ def test_no_module_imports_another_that_imports_it() -> None:
 
 def test_every_requirement_is_pinned() -> None:
     pins = (ROOT / "constraints.txt").read_text().splitlines()
-    assert all(re.fullmatch(r"[\w.-]+==[\w.]+", pin) for pin in pins)
+    assert all(re.fullmatch(r"[\w.-]+==[\w.]+(; python_version .+)?", pin) for pin in pins)
     pinned = {pin.partition("==")[0].lower().replace("_", "-") for pin in pins}
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     wanted = [*project["dependencies"], *(w for ws in project["optional-dependencies"].values() for w in ws)]

@@ -6,8 +6,8 @@ import os
 import signal
 import subprocess
 import time
-import urllib.request
-from contextlib import suppress
+from contextlib import closing, suppress
+from http.client import HTTPConnection
 from pathlib import Path
 
 import msgspec
@@ -106,6 +106,7 @@ class EtcdMembers:
 
 
 def _healthy(at: str) -> bool:
-    with suppress(OSError), urllib.request.urlopen(f"http://{at}:{HEALTH_PORT}/health", timeout=5) as answer:
-        return b'"true"' in answer.read()
+    with suppress(OSError), closing(HTTPConnection(at, HEALTH_PORT, timeout=5)) as connection:
+        connection.request("GET", "/health")
+        return b'"true"' in connection.getresponse().read()
     return False

@@ -295,7 +295,7 @@ async def _started(context: Context, request: Request[Any], route: Route, key: s
     entry = TABLE[type(request)]
     check_permission(context, request)
 
-    async def work(run: Run) -> T:
+    async def work(run: Run) -> Any:
         async def emit(event: Event) -> None:
             run.tell(event)
             await context.emit(event)

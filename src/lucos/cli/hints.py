@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from lucos.common.typos import corrections
@@ -57,4 +57,21 @@ def usage_message(error: Any) -> str:
     if similar := getattr(error, "possibilities", None):
         typed = getattr(error, "option_name", "")
         error.possibilities = corrections(typed, similar) or [it for it in similar if it.startswith(typed)]
+    if hasattr(error.__cause__, "errors"):
+        error.message = _invalid_value(error.__cause__.errors()[0], getattr(error.param, "opts", ()))
     return str(error.format_message())
+
+
+def _invalid_value(found: Mapping[str, Any], options: Iterable[str]) -> str:
+    """Pydantic, which validates for Typer, does not name the value."""
+    value, limits = found["input"], found.get("ctx", {})
+    if found["type"].startswith("int_"):
+        return f"{value!r} is not a whole number"
+    if found["type"].startswith("float_"):
+        unit = " of seconds" if any("-timeout" in option for option in options) else ""
+        return f"{value!r} is not a number{unit}"
+    if "ge" in limits:
+        return f"it must be at least {limits['ge']:.15g}, not {value}"
+    if "le" in limits:
+        return f"it must be at most {limits['le']:.15g}, not {value}"
+    return str(found["msg"]).removeprefix("Value error, ")

@@ -13,7 +13,6 @@ from importlib import import_module
 from typing import Any
 
 import typer
-from typer.core import TyperOption
 from typer.main import get_command, get_group
 
 from lucos.cli.options import HelpfulGroup
@@ -171,7 +170,6 @@ _TAKES_OWNER = re.compile(
     "launch|run|plan|apply|deploy|import|ps|start|stop|reboot|reset|kill|rm|pause|suspend|resume|exec|ve ls|"
     "job submit|disk (create|ls)|image (import|clone|pull|ls)|checkpoint create|backup (create|restore|ls|rm)"
 )
-_OWNER_HELP = "Act for this owner: your name, or group:NAME."
 
 
 @contextmanager
@@ -297,8 +295,38 @@ def add_owner_choice(command: Any, path: str) -> None:
         finally:
             Client.default_owner = ""
 
-    command.params.append(TyperOption(param_decls=["--owner"], metavar="OWNER", help=_OWNER_HELP))
+    command.params += _owner_option()
     command.invoke = invoke_for_owner
+
+
+def _owner_option() -> list[Any]:
+    """Typer builds options only from a signature."""
+    holder = typer.Typer(add_completion=False)
+
+    @holder.command()
+    def _(
+        owner: str | None = typer.Option(
+            None, "--owner", metavar="OWNER", help="Act for this owner: your name, or group:NAME."
+        ),
+    ) -> None: ...
+
+    return get_command(holder).params
+
+
+def simplify_help(command: Any) -> None:
+    """Typer shows Python's types: `<bool>` suggests that a flag takes a value, and `<list[str]>` a list."""
+    for subcommand in getattr(command, "commands", {}).values():
+        simplify_help(subcommand)
+    format_help = command.format_help
+
+    def format_simple_help(context: Any, formatter: Any) -> None:
+        for each in command.get_params(context):
+            if each.param_type_name == "option" and each.metavar is None:
+                shown = re.sub(r"^<list\[(.+)\]>$", r"<\1>", each.display_type(context))
+                each.metavar = "" if each.is_flag else shown
+        format_help(context, formatter)
+
+    command.format_help = format_simple_help
 
 
 class LazyGroup(HelpfulGroup):
@@ -323,6 +351,7 @@ class LazyGroup(HelpfulGroup):
         add_option_warnings(command, cmd_name)
         add_site_choice(command, cmd_name, _showing_delays, _in_sites)
         add_owner_choice(command, cmd_name)
+        simplify_help(command)
         return command
 
     def format_help(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002
@@ -402,8 +431,6 @@ def main(arguments: list[str] | None = None) -> None:
         context = getattr(error, "ctx", None)
         path = context.command_path if context else "luc"
         message = usage_message(error)
-        if "-timeout" in message:
-            message = message.replace("valid float range", "number of seconds")
         hint = f"{path} --help shows how it is used"
         if getattr(error, "option_name", "") == "--site" and message.startswith("No such option"):
             hint = f"--site goes before the command: luc --site SITE{path.removeprefix('luc')}"

@@ -112,7 +112,7 @@ class RunningCluster(Testbed):
     async def call(self, request: requests.Request[T]) -> T:
         client = Client(self._socket)
         try:
-            return await self.blocking(partial(client.call, request, answer_timeout_s=None))
+            return await self.blocking(lambda: client.call(request, answer_timeout_s=None))
         finally:
             client.hang_up()
 

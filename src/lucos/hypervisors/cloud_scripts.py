@@ -86,7 +86,7 @@ done; done
 def network_script(ethernets: Ethernets, *, at_boot: bool) -> str:
     """Apply these network settings. `at_boot`: only if they have changed."""
     # Name servers depend on the host on which the VM starts.
-    settings = [{**nic, "nameservers": None} for nic in ethernets.values()]
+    settings: list[dict[str, Any]] = [{**nic, "nameservers": None} for nic in ethernets.values()]
     digest = sha256(json.dumps(settings, sort_keys=True).encode()).hexdigest()
     words = [nic["match"]["macaddress"] for nic in settings]
     words += [nic.get("addresses", [_DHCP])[0].partition("/")[0] for nic in settings]

@@ -205,8 +205,8 @@ def test_a_key_gets_a_warning_if_openssh_cannot_read_it(kind: str, tmp_path: Pat
         assert bool(read(keys=(key,))[1]) == bool(asked.returncode), key
 
 
-def test_merges_that_double_at_each_level_end_quickly() -> None:
-    levels = "".join(f"k{n + 1}: &k{n + 1} {{<<: [*k{n}, *k{n}]}}\n" for n in range(60))
+def test_merges_that_grow_at_each_level_end_quickly() -> None:
+    levels = "".join(f"k{n + 1}: &k{n + 1} {{<<: [*k{n}, *k{n}], a{n}: 1}}\n" for n in range(300))
     with pytest.raises(InputError, match="merges more than 100,000 keys"):
         read(f"{C}k0: &k0 {{a: 1}}\n{levels}")
 

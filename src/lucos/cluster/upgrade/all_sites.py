@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from hashlib import sha256
+from typing import Any
 
 import msgspec
 
@@ -112,7 +113,7 @@ def upgrade_sites(local: Rollout, only: Collection[str] = ()) -> str:
 
 
 def _rollout_of(local: Rollout, site: str, *, remote: bool) -> Rollout:
-    own = {
+    own: dict[str, Any] = {
         "client": Client(local.client.path, site if remote else ""),
         "say": lambda line: local.say(f"[{site}] {line}"),
     }

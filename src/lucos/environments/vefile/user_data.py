@@ -170,7 +170,7 @@ def _why_not_executable(part: _Part) -> str:
 
 
 class _Loader(yaml.SafeLoader):
-    """A YAML loader that limits merged keys, because each level of `<<` can double them."""
+    """A YAML loader that limits merged keys, because each level of `<<` copies them."""
 
     merged = 0
 

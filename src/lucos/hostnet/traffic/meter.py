@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from ipaddress import ip_address
 from shutil import which
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from lucos.common.errors import LucError, OperationFailed
 from lucos.hostnet.programs import run
@@ -167,7 +167,8 @@ def _counts(listed: str) -> Iterator[Count]:
         for element in entry["set"].get("elem", ()) if name in _SETS else ():
             key, packets = element["elem"]["val"], element["elem"]["counter"]["packets"]
             device, *rest = key["concat"] if isinstance(key, dict) else (key,)
-            port, peer, *_ = (0, *rest, "") if name.endswith("servers") else (*rest, "")
+            fields: tuple[Any, ...] = (0, *rest, "") if name.endswith("servers") else (*rest, "")
+            port, peer, *_ = fields
             if network := re.fullmatch(r"luc-(\d+)h?", device):
                 yield Count(int(network[1]), port, peer and str(ip_address(peer)), packets)
 

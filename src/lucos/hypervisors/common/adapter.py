@@ -389,7 +389,7 @@ class Adapter(ABC, Generic[M]):
         def reply(error: LucError | None, done: _Done = _Done()) -> None:  # noqa: B008 - immutable
             why = (error.in_full, error.kind) if error else ("", ErrorKind.NONE)
             took_s = time.monotonic() - started_s
-            facts = done._asdict() | {"time_s": time.time(), "busy": isinstance(error, Busy)}
+            facts: dict[str, Any] = done._asdict() | {"time_s": time.time(), "busy": isinstance(error, Busy)}
             self._deliver(sender, Performed(call_id, error is None, *why, took_s, **facts))
 
         def tell(progress: str) -> None:

@@ -106,10 +106,10 @@ class Account:
 
     def _load_at(self, time_s: float) -> Floats:
         step, rest_s = divmod(time_s, STEP_S)
-        now = self._load[:, int(step)]
-        if rest_s == 0:
-            return now
-        return now + (self._load[:, int(step) + 1] - now) / STEP_S * rest_s
+        load: Floats = self._load[:, int(step)]
+        if rest_s:
+            load = load + (self._load[:, int(step) + 1] - load) / STEP_S * rest_s
+        return load
 
     def _charge(self, elapsed_s: float) -> None:
         """Add the current allocation, held for `elapsed_s`, to the totals."""

@@ -119,7 +119,8 @@ def synthetic_day(vms: int, seed: int, slow_share: float = PLANETLAB_SLOW_SHARE)
     slow = np.sqrt(slow_share) * wildness
     around_pct = mean_pct * np.exp(slow * drift - slow**2 / 2)
     shape = 1 / (wildness**2 * (1 - slow_share))
-    return np.round(random.gamma(shape, around_pct / shape)).clip(0, 100) / 100
+    load_pct: Floats = np.round(random.gamma(shape, around_pct / shape)).clip(0, 100)
+    return load_pct / 100
 
 
 def run_cloudsim(settings: CloudSimSettings, seed: int = 1) -> CloudSimResult:

@@ -51,7 +51,9 @@ def _ends(changes: Changes, vms: int, until_s: float) -> NDArray[np.float64]:
     """When the last sample of each VM is over; never for one without any."""
     last_s = np.full(vms, -1.0)
     np.maximum.at(last_s, changes.vms, changes.times_s)
-    return np.where(last_s >= 0, last_s + usual_step_s(changes.times_s, until_s), np.inf)
+    last_s[last_s < 0] = np.inf
+    last_s += usual_step_s(changes.times_s, until_s)
+    return last_s
 
 
 def _over(

@@ -104,15 +104,16 @@ async def audit(context: Context, request: requests.Audit) -> list[AuditRow]:
 
 async def _with_names(context: Context, settings: WebSettings) -> WebSettings:
     """Add the domain and the DNS names from the custom certificate to the settings."""
-    me, valid = context.agent.config.agent, x509.SubjectAlternativeName([])
+    me, names, addresses = context.agent.config.agent, list[str](), list[str]()
     with suppress(OSError, ValueError, x509.ExtensionNotFound):
         certificate = x509.load_pem_x509_certificate(Path(settings.certificate).read_bytes())
         valid = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    names = [name.lower() for name in valid.get_values_for_type(x509.DNSName)]
+        names += (name.lower() for name in valid.get_values_for_type(x509.DNSName))
+        addresses += map(str, valid.get_values_for_type(x509.IPAddress))
     node = context.agent.node
     domain = settings.domain or urls.domain_in(names, node)
     wanted = [f"{node.lower()}.{domain}", f"*.{domain}"] if domain else [me.listen]
-    if {*names, *map(str, valid.get_values_for_type(x509.IPAddress))}.isdisjoint(wanted):
+    if {*names, *addresses}.isdisjoint(wanted):
         why = f"{settings.certificate} is not valid for {wanted[0]}, so the web UI cannot fail over to {node}"
         await context.warn(node, f"{why}; use one that has each host's address, or its name in one domain")
     return msgspec.structs.replace(settings, domain=domain, names=tuple(it for it in names if "*" not in it))

@@ -17,7 +17,7 @@ KEY_MAX_BYTES = 128
 SILENCE_MS = 100
 """Then Python continues a transfer, with the connection's own timeout."""
 _FUNCTIONS = ("SSL_peek", "SSL_read", "SSL_write", "SSL_get_error", "ERR_clear_error")
-_LAST_KNOWN_PYTHON = (3, 13)
+_LAST_KNOWN_PYTHON = (3, 14)
 
 
 class Channel(ctypes.Structure):

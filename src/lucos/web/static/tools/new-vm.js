@@ -139,7 +139,7 @@ function Form({ site, images, storedAs, wanted, uplink }) {
 
   const command = commandOf(vm, site === homeSite() && !otherSite ? "" : site);
 
-  /** @param {keyof BLANK} field */
+  /** @param {keyof typeof BLANK} field */
   const bound = (field) => ({
     value: draft[field],
     onValue: (value) => change({ [field]: value }),

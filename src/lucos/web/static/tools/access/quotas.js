@@ -103,7 +103,7 @@ export default function Quotas({ query: { month = "", for: owner = "" } }) {
   <//>`;
 }
 
-/** @param {string} title @param {keyof LIMITS} resource @param {(amount: number) => string} text */
+/** @param {string} title @param {keyof typeof LIMITS} resource @param {(amount: number) => string} text */
 function meterColumn(title, resource, text) {
   /** @param {Luc.QuotaRow | Luc.ShareRow} quota */
   function cell(quota) {
@@ -120,7 +120,7 @@ function meterColumn(title, resource, text) {
   return { title, cell };
 }
 
-/** @param {Pick<Luc.QuotaRow, keyof FIRST_QUOTA>} quota */
+/** @param {Pick<Luc.QuotaRow, keyof typeof FIRST_QUOTA>} quota */
 const fieldsOf = (quota) => [
   ...Object.entries(LIMITS).map(([name, label]) => ({
     name,

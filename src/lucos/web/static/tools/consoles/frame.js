@@ -19,7 +19,7 @@ const KINDS = { console: "Serial console", screen: "Graphical console" };
 
 /**
  * @param {object} props
- * @param {keyof KINDS} props.op
+ * @param {keyof typeof KINDS} props.op
  * @param {string} props.vm
  * @param {ReturnType<typeof import("./connection.js").useConnection>} props.connection
  * @param {string} props.hint
