@@ -54,21 +54,18 @@ at_checkpoint: dict[str, Blocks] = {}
 
 
 def previous_package(version: str) -> Path:
-    """Built once, from the history of this checkout."""
+    """Built once, from the history of this checkout, with the libraries that the release pins."""
     commit = COMMITS[version]
 
     def build(folder: Path) -> None:
         if subprocess.run(["git", "cat-file", "-e", commit], cwd=ROOT, capture_output=True).returncode:
             pytest.skip(f"this checkout lacks the commit {commit}")
-        with TemporaryDirectory() as name:
-            tree = Path(name)
+        with TemporaryDirectory() as temporary:
+            tree = Path(temporary)
             run("bash", "-o", "pipefail", "-c", f'git archive {commit} | tar -x -C "{tree}"', cwd=ROOT)
-            (tree / ".venv").symlink_to(ROOT / ".venv")
-            (tree / "build").mkdir()
-            for packages in ROOT.glob("build/packages-*"):  # saves a minute if the release has the same ones
-                run("cp", "-a", packages, tree / "build")
-            for script in (*tree.glob("scripts/setup-page.sh"), tree / "scripts/build-deb.sh"):
-                run(script, env=os.environ | {"PYTHONPATH": str(tree / "src")})
+            for name in ("setup-python", "setup-page", "build-deb"):
+                for script in tree.glob(f"scripts/{name}.sh"):
+                    run(script, env=os.environ | {"PYTHON": "/usr/bin/python3"})
             shutil.move(tree / "dist", folder)
 
     (folder,) = layer(f"package-{commit}", [], build)
