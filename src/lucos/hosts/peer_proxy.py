@@ -36,7 +36,8 @@ async def listening(config: AgentConfig, voters: Mapping[str, str]) -> dict[str,
 
     async def probe(node: str) -> None:
         with suppress(OSError):
-            (await _connect(config, node, voters[node]))[1].transport.abort()
+            _, writer = await _connect(config, node, voters[node])
+            writer.transport.abort()
             found[node] = voters[node]
 
     await asyncio.gather(*map(probe, voters))
