@@ -392,8 +392,9 @@ def test_a_vm_that_moved_starts_again_only_with_all_of_its_disk(hosts: Pair) -> 
 
     h1.handlers[Op.DISK_READ] = read_when_awaited
     h2.disks.attach(Attach("b", "base", VM, again=True, former="a"))
-    assert h2.has("b", 2, 0)
+    # First, as both hosts are one process: a child that starts meanwhile inherits the disk's lock.
     wait_until(lambda: not h1.listed(), 30.0, "the release")
+    assert h2.has("b", 2, 0)
 
 
 def test_an_old_copy_does_not_release_what_the_next_host_needs(hosts: Pair) -> None:
