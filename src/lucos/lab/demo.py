@@ -22,6 +22,7 @@ from typing import TypeVar
 import msgspec
 
 from lucos.api import requests
+from lucos.api.answers import GuestRan
 from lucos.api.client import Client
 from lucos.api.requests import Request
 from lucos.common.errors import EnvironmentMissing, OperationFailed, Unreachable
@@ -337,10 +338,15 @@ class _Demo:
             raise OperationFailed(f"{ORDERS} lost data: the guest wrote {order!r}, and read {found!r}")
 
     def _in_guest(self, client: Client, line: str) -> str:
-        """Run a shell command in `ORDERS` as soon as the guest has booted, and return the output."""
-        give_workload(client, ORDERS, "idle")
+        """Run a shell command in `ORDERS` as soon as its guest agent answers, and return the output."""
+
+        def run(line: str) -> GuestRan:
+            return client.call(requests.Exec(ORDERS, line, PATIENCE_S), answer_timeout_s=2 * PATIENCE_S)[0]
+
+        # A guest takes workloads on another port, which can answer before libvirt has connected to the agent.
+        wait_until(lambda: run("true").code == 0, PATIENCE_S, f"the guest agent of {ORDERS}", poll_s=0.2)
         self._say(f"  luc exec {ORDERS} '{line}'")
-        (ran,) = client.call(requests.Exec(ORDERS, line, PATIENCE_S), answer_timeout_s=2 * PATIENCE_S)
+        ran = run(line)
         if ran.code != 0:
             raise OperationFailed(f"{line!r} failed in {ORDERS}: {ran.error or ran.err}")
         if output := ran.out.strip():
