@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import os
 from collections.abc import Iterator
 from contextlib import suppress
+from ctypes import c_int64, c_uint, create_string_buffer
 from itertools import groupby
 from pathlib import Path
 from struct import Struct
 
 from lucos.common.cephfs import sync_size
 from lucos.common.errors import Refused
+from lucos.common.syscalls import call_libc
 from lucos.common.texts import size_of
 from lucos.images.disk import Extent
 from lucos.images.file_systems import FileSystem
@@ -28,14 +29,11 @@ _AT_FDCWD, _STATX_BLOCKS, _STATX = -100, 0x400, Struct("=48xQ200x")
 """For statx(2), of whose result only `stx_blocks` is read."""
 _WAIT_BEFORE, _WRITE = 1, 2
 """Flags of sync_file_range(2)."""
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def fallocate(fd: int, mode: int, offset: int, size_bytes: int) -> None:
     """fallocate(2); raises `OSError`, EOPNOTSUPP where the file system has no such mode."""
-    if _libc.fallocate(fd, mode, ctypes.c_int64(offset), ctypes.c_int64(size_bytes)):
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
+    call_libc("fallocate", fd, mode, c_int64(offset), c_int64(size_bytes))
 
 
 def reserved(path: Path, size_bytes: int) -> int:
@@ -53,12 +51,13 @@ def reserved(path: Path, size_bytes: int) -> int:
 
 def _preallocate(fd: int, size_bytes: int) -> None:
     """On NFS 3 and CephFS, `posix_fallocate` would rewrite each block whenever the file is opened."""
-    if not _libc.fallocate(fd, 0, ctypes.c_int64(0), ctypes.c_int64(size_bytes)):
-        return
-    if ctypes.get_errno() != errno.EOPNOTSUPP:
-        os.posix_fallocate(fd, 0, size_bytes)
-    elif os.fstat(fd).st_size < size_bytes:
-        os.ftruncate(fd, size_bytes)
+    try:
+        call_libc("fallocate", fd, 0, c_int64(0), c_int64(size_bytes))
+    except OSError as error:
+        if error.errno != errno.EOPNOTSUPP:
+            os.posix_fallocate(fd, 0, size_bytes)
+        elif os.fstat(fd).st_size < size_bytes:
+            os.ftruncate(fd, size_bytes)
 
 
 def check_written(fd: int) -> None:
@@ -68,14 +67,13 @@ def check_written(fd: int) -> None:
     write-back has succeeded or failed.
     """
     # The wait is for one page only; the answer is about all of them.
-    if _libc.sync_file_range(fd, ctypes.c_int64(0), ctypes.c_int64(1), ctypes.c_uint(_WAIT_BEFORE)):
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
+    call_libc("sync_file_range", fd, c_int64(0), c_int64(1), c_uint(_WAIT_BEFORE))
 
 
 def begin_writing(fd: int, offset: int, size_bytes: int) -> None:
     """Start write-back of a range without waiting. The next flush still reports a failure."""
-    _libc.sync_file_range(fd, ctypes.c_int64(offset), ctypes.c_int64(size_bytes), ctypes.c_uint(_WRITE))
+    with suppress(OSError):
+        call_libc("sync_file_range", fd, c_int64(offset), c_int64(size_bytes), c_uint(_WRITE))
 
 
 def drop_cached(fd: int) -> None:
@@ -142,8 +140,10 @@ def can_punch(fd: int, file_system: FileSystem) -> bool:
 
 def stored_bytes(path: Path) -> int:
     """The space that a file takes. `stat` also asks for its times, for which NFS writes it back."""
-    found = ctypes.create_string_buffer(_STATX.size)
-    if _libc.statx(_AT_FDCWD, bytes(path), 0, _STATX_BLOCKS, found):
+    found = create_string_buffer(_STATX.size)
+    try:
+        call_libc("statx", _AT_FDCWD, bytes(path), 0, _STATX_BLOCKS, found)
+    except OSError:
         return path.stat().st_blocks * 512
     return int(_STATX.unpack(found)[0]) * 512
 

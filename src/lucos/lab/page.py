@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import secrets
 import signal
 import socket
@@ -18,6 +17,7 @@ from lucos.api.overview import login_link
 from lucos.api.web import Role, require_web_ui
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.common.streams import SocketStream, pump
+from lucos.common.syscalls import call_libc
 from lucos.lab.network import holder_pid
 from lucos.lab.record import Host, read_record
 from lucos.lab.requirements import require_root
@@ -94,5 +94,4 @@ def _connect(hosts: Sequence[Host], port: int) -> socket.socket:
 
 
 def _enter(namespace: int) -> None:
-    if ctypes.CDLL(None, use_errno=True).setns(namespace, 0):  # Python 3.11 has no os.setns
-        raise OSError(ctypes.get_errno(), "setns")
+    call_libc("setns", namespace, 0)  # Python 3.11 has no os.setns
