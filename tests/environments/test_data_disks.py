@@ -23,8 +23,10 @@ from lucos.environments.messages import (
 )
 from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.model import DataDisk, Restart, VirtualEnvironment
+from lucos.model.vm.data_disk import DISKS_MAX
 
 DATA = DataDisk("data", 10)
+ALL_BUT_ONE = tuple(DataDisk(f"d{number}", 1) for number in range(1, DISKS_MAX))
 
 
 def having(ve: VirtualEnvironment, vm: str, *disks: DataDisk) -> VirtualEnvironment:
@@ -105,6 +107,7 @@ def test_a_disk_is_attached_and_detached_while_vms_run(story: Story) -> None:
     [
         ((DATA,), "detach", "repeat luc disk detach data", ""),
         ((), "attach", "repeat luc disk attach data shop.a", "shop.a"),
+        (ALL_BUT_ONE, "attach", "repeat luc disk attach data shop.a", "shop.a"),
     ],
 )
 def test_a_change_whose_answer_was_lost_is_finished_by_its_repetition(story, disks, verb, hint, then):

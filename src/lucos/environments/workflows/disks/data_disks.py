@@ -127,7 +127,7 @@ async def _attach(ctx: TrackerContext, request: ManageDisk, record: DiskRecord) 
         survey, ve, spec = await look_up(ctx, vm)
         if spec.adopted:
             raise Refused(f"{vm} was adopted from libvirt, which looks after its disks")
-        if len(spec.disks) == DISKS_MAX:
+        if sum(each.name != name for each in spec.disks) == DISKS_MAX:
             raise Refused(f"{vm} has the maximum of {DISKS_MAX} data disks", hint="luc disk detach frees one")
         for copy in (each.name for each in spec.disks if each.serial == name):
             raise Refused(
