@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, TypedDict
 
@@ -203,9 +204,11 @@ def stored_secrets() -> tuple[Secret, ...]:
 
 def recover_registry(config: Path, confirm: Callable[[], None], *, witness_retired: bool = False) -> None:
     """Make this host the registry's only voter. `confirm` is called before any change, and may raise."""
+    import signal
+
     from lucos.agent.tables import TABLES
     from lucos.cluster import etcd
-    from lucos.cluster.etcd.recovery import check_recovery
+    from lucos.cluster.etcd.recovery import check_recovery, only_recovery
     from lucos.cluster.join import systemd
     from lucos.cluster.join.host_detection import check_root
     from lucos.control.config import load_config
@@ -214,23 +217,26 @@ def recover_registry(config: Path, confirm: Callable[[], None], *, witness_retir
 
     check_root("luc cluster recover")
     settings = load_config(config)
-    if (splitting := Participant(SplitServices(settings, TABLES))).held:
-        splitting.switch.check_recovery()
-    else:
-        check_recovery(settings, witness_retired=witness_retired)
-    confirm()
-    managed = systemd.systemd_runs()
-    if managed:
-        systemd.stop_agent()
-    try:
-        if not splitting.held or splitting.switch.prepare_recovery():
-            etcd.recover(settings, witness_retired=witness_retired)
-    except BaseException:
+    with only_recovery(settings), ExitStack() as stack:
+        if (splitting := Participant(SplitServices(settings, TABLES))).held:
+            splitting.switch.check_recovery()
+        else:
+            check_recovery(settings, witness_retired=witness_retired)
+        confirm()
+        handler = signal.signal(signal.SIGHUP, signal.SIG_IGN)  # or the agent would stay stopped
+        stack.callback(signal.signal, signal.SIGHUP, handler)
+        managed = systemd.systemd_runs()
         if managed:
-            systemd.start_agent_soon()  # its failure must not hide this error
-        raise
-    if managed:
-        systemd.start(Path(settings.agent.socket))
+            systemd.stop_agent()
+        try:
+            if not splitting.held or splitting.switch.prepare_recovery():
+                etcd.recover(settings, witness_retired=witness_retired, splitting=splitting.held)
+        except BaseException:
+            if managed:
+                systemd.start_agent_soon()  # its failure must not hide this error
+            raise
+        if managed:
+            systemd.start(Path(settings.agent.socket))
 
 
 def upgrade(

@@ -27,7 +27,7 @@ from lucos.api.client import Client
 from lucos.api.errors import clear_ending
 from lucos.cluster import pki
 from lucos.cluster.disk_service import disks_dir, reload, service_settings
-from lucos.cluster.etcd import member
+from lucos.cluster.etcd import member, staging
 from lucos.cluster.etcd.from_sqlite import refuse_running
 from lucos.cluster.etcd.state_file import KnownRegistry, known, remember, voter_addresses
 from lucos.cluster.join import systemd
@@ -185,6 +185,8 @@ class _Move:
 
     def run(self, confirm: Echo) -> None:
         self._check()
+        if staging.is_unsettled(self._old):
+            staging.settle(self._old)
         missing = " and ".join(missing_addresses(self._new))
         if missing and (self._change.begun or not self._has_units):
             raise Refused(f"this host does not have {missing}", hint="add it to an interface first")

@@ -13,7 +13,7 @@ from lucos.actors.real.etcd.cluster import EtcdCluster
 from lucos.agent import admin
 from lucos.cluster import etcd, pki
 from lucos.cluster.etcd.member import client_url, revoke, tls
-from lucos.cluster.etcd.recovery import check_recovery
+from lucos.cluster.etcd.recovery import check_recovery, only_recovery
 from lucos.cluster.join import host_detection, systemd
 from lucos.cluster.renewal import renewer
 from lucos.cluster.renewal.exchange import Exchange
@@ -179,5 +179,7 @@ def test_a_refused_recovery_leaves_the_agent_running(tmp_path, monkeypatch):
         await w.cut_power()
         await refused(h1, "may still run")
         await asyncio.to_thread(check_recovery, h1.config, witness_retired=True)
+        with only_recovery(h1.config):
+            await refused(h1, "is already running")
 
     tell(tmp_path, story)

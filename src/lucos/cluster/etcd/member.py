@@ -69,10 +69,9 @@ def holds_ca_key(config: AgentConfig) -> bool:
     return keeps(config) and not config.agent.witness
 
 
-def begin(config: AgentConfig, registry_id: str = "", *, hidden: bool = False) -> None:
+def begin(config: AgentConfig, registry_id: str = "") -> None:
     """Create the registry with this host as its only member, and wait until it answers; blocks.
 
-    No agent finds a `hidden` registry until `reveal`, as it answers clients at the port of its peers.
     Idempotent. Raises `EnvironmentMissing` without etcd, `Refused` if this host uses a registry on other
     hosts, and `OperationFailed` if the member does not answer.
     """
@@ -89,11 +88,9 @@ def begin(config: AgentConfig, registry_id: str = "", *, hidden: bool = False) -
         )
     node, address = config.agent.node, config.agent.listen
     new = identity.Identity(registry_id) if registry_id else identity.new_identity(time.time())
-    options = {"initial-cluster-token": new.id}
-    if hidden:
-        options |= {"listen-client-urls": peer_url(address), "listen-peer-urls": url(address, 0, secure=True)}
     try:
-        _start(config, FIRST, {node: peer_url(address)}, options)
+        _delete(config)
+        _start(config, FIRST, {node: peer_url(address)}, {"initial-cluster-token": new.id})
         use(config, KnownRegistry(new.id, {node: client_url(address)}))
         wait(config, new.id)
     except BaseException:
@@ -101,10 +98,16 @@ def begin(config: AgentConfig, registry_id: str = "", *, hidden: bool = False) -
         raise
 
 
-def reveal(config: AgentConfig) -> None:
-    """Restart a hidden registry at its usual ports, and wait until it answers; blocks."""
-    relocate(config)
-    wait(config, known(config).id)
+def begin_hidden(config: AgentConfig, registry_id: str) -> None:
+    """Stop the local member, and start a new registry in the data folder `registry_id`; blocks.
+
+    No agent finds it until `relocate`, as it answers clients at the port of its peers.
+    """
+    node, address = config.agent.node, config.agent.listen
+    ports = {"listen-client-urls": peer_url(address), "listen-peer-urls": url(address, 0, secure=True)}
+    service(config).stop()
+    _start(config, registry_id, {node: peer_url(address)}, ports | {"initial-cluster-token": registry_id})
+    wait(config, registry_id)
 
 
 def become(config: AgentConfig, member: int, peers: Mapping[str, str], key: bytes) -> None:
@@ -115,6 +118,7 @@ def become(config: AgentConfig, member: int, peers: Mapping[str, str], key: byte
     folder = f"{member:x}"
     if not _has(config, folder):
         resign(config)
+        _delete(config)  # data that an interrupted deletion has left
         if key and not config.agent.witness:
             write_durably(authority_key(config), key, 0o600)
         _start(config, folder, peers, {"initial-cluster-state": "existing"})
@@ -268,9 +272,8 @@ def _start(config: AgentConfig, folder: str, peers: Mapping[str, str], more: Map
         (files.ca, files.certificate, files.key),
         revoked,
     )
-    shutil.rmtree(here.data, ignore_errors=True)
     here.data.mkdir(parents=True, exist_ok=True, mode=0o700)
-    if revoked:
+    if revoked and not revoked.exists():
         write_revoked(revoked, partial(_crl_signer, config), ())
     write_durably(here.environment, _lines(as_environment(options | dict(more))).encode())
     here.start()

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from contextlib import closing, suppress
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import msgspec
@@ -14,12 +15,13 @@ from lucos.actors.real.etcd.cluster import EtcdCluster
 from lucos.actors.real.etcd.database import read_database
 from lucos.actors.real.etcd.registry import RECORD, unpacked
 from lucos.actors.records import Write
-from lucos.cluster.etcd import identity, member
+from lucos.cluster.etcd import identity, member, staging
 from lucos.cluster.etcd.from_sqlite import fill, refuse_running
 from lucos.cluster.etcd.health import health
 from lucos.cluster.etcd.state_file import known, state_file
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import OperationFailed, Refused
+from lucos.common.file_locks import try_lock
 from lucos.common.retries import Attempts, retry
 from lucos.control.config import AgentConfig
 from lucos.control.roster import NAMES, Named
@@ -27,43 +29,65 @@ from lucos.resources.ownership import HOSTS
 from lucos.volumes.lost_records import recovered_value
 
 ANSWER_TIMEOUT_S = 30.0
-SAVED = "registry.saved"
+
+
+@contextmanager
+def only_recovery(config: AgentConfig) -> Iterator[None]:
+    """A second recovery would copy the records of the first one's unfinished registry."""
+    with (Path(config.agent.state_dir) / "recover.lock").open("w") as lock:
+        if not try_lock(lock):
+            hint = "it continues without its terminal; luc doctor shows the registry when it has ended"
+            raise Refused("luc cluster recover is already running on this host", hint=hint)
+        yield
 
 
 def check_recovery(config: AgentConfig, *, witness_retired: bool = False) -> None:
     """Raise the refusals of `recover` while the agent still runs."""
-    if not (Path(config.agent.state_dir) / SAVED).exists():
+    if not (staging.is_unsettled(config) or _saved(config)):
         _check(config)
         with suppress(OperationFailed):  # `recover` waits for a slow member, and checks again
             _check_witness(config, _copy(config, patient=False), witness_retired)
 
 
-def recover(config: AgentConfig, *, witness_retired: bool = False) -> None:
+def recover(config: AgentConfig, *, witness_retired: bool = False, splitting: bool = False) -> None:
     """Start a new registry from this host's copy of the records. Other hosts join it automatically.
 
     Raises `Refused` if the agent runs, if the registry works, or if this host has no copy. The registry gets
     a new id, so lost hosts that return discard their old data. If a witness votes, the administrator must
-    confirm `witness_retired`.
+    confirm `witness_retired`. An interrupted recovery changes nothing.
     """
-    saved = Path(config.agent.state_dir) / SAVED
-    if not saved.exists():
-        _check(config)
-        refuse_running(config)
-        records = _copy(config)
-        _check_witness(config, records, witness_retired)
-        write_durably(saved, msgspec.msgpack.encode(records), 0o600)
-    # The file now has the records, so a repeated command continues from it.
-    values = msgspec.msgpack.decode(saved.read_bytes(), type=dict[str, bytes])
-    old = identity.decode(values.pop(identity.IDENTITY.prefix))
-    voters = known(config).members if state_file(config).exists() else {}
-    member.discard(config)
-    member.begin(config, hidden=True)  # running agents still dial this host
-    fill(config, {key: recovered_value(key, unpacked(value)) for key, value in values.items()})
-    stopped = {HOSTS.name(key) for key, note in values.items() if HOSTS.owns(key) and note}
-    _renew_long_leases(config, stopped - voters.keys())
-    _name(config, old)
-    saved.unlink()  # first, or a repeated command would discard what the agents have written since
-    member.reveal(config)
+    if not staging.settle(config):
+        values = _saved(config, splitting=splitting) or _records(config, witness_retired)
+        old = identity.decode(values.pop(identity.IDENTITY.prefix))
+        voters = known(config).members if state_file(config).exists() else {}
+        stopped = {HOSTS.name(key) for key, note in values.items() if HOSTS.owns(key) and note}
+        with staging.staged(config) as new_id:  # running agents still dial this host
+            fill(config, {key: recovered_value(key, unpacked(value)) for key, value in values.items()})
+            _renew_long_leases(config, stopped - voters.keys())
+            new = identity.Identity(new_id, before=(*old.before, old.id))
+            _write(config, RegistryPut(1, identity.IDENTITY.prefix, new.encode(), 1))
+    member.wait(config, known(config).id)
+
+
+def _saved(config: AgentConfig, *, splitting: bool = False) -> dict[str, bytes]:
+    """The records in the file `SAVED`, unless that file is outdated."""
+    path = Path(config.agent.state_dir) / staging.SAVED
+    if not path.exists():
+        return {}
+    records = msgspec.msgpack.decode(path.read_bytes(), type=dict[str, bytes])
+    if splitting or not state_file(config).exists():
+        return records
+    # Release 0.4.0 deleted the member, and then filled a new one. Any other member has newer records.
+    now, old = known(config), identity.decode(records[identity.IDENTITY.prefix])
+    return records if now.id != old.id and [*now.members] == [config.agent.node] else {}
+
+
+def _records(config: AgentConfig, witness_retired: bool) -> dict[str, bytes]:
+    _check(config)
+    refuse_running(config)
+    records = _copy(config)
+    _check_witness(config, records, witness_retired)
+    return records
 
 
 def save_replaced(config: AgentConfig) -> Path:
@@ -127,12 +151,6 @@ def _renew_long_leases(config: AgentConfig, hosts: set[str]) -> None:
     """The VMs of a stopped agent still run under a lease of the old registry, and must not fail over."""
     for host in hosts:
         _write(config, HOSTS.lease(host, max(config.lease.stopped_s, config.lease.ttl_s), host).request(1))
-
-
-def _name(config: AgentConfig, old: identity.Identity) -> None:
-    """Record in the new registry's identity which registries it replaces."""
-    new = identity.Identity(known(config).id, before=(*old.before, old.id))
-    _write(config, RegistryPut(1, identity.IDENTITY.prefix, new.encode(), 1))
 
 
 def _write(config: AgentConfig, request: Write) -> None:

@@ -17,7 +17,7 @@ import msgspec
 from lucos.actors.ports import Record
 from lucos.actors.real.etcd.client import EtcdFailed
 from lucos.actors.real.etcd.cluster import EtcdCluster, EtcdMember
-from lucos.cluster.etcd import identity, member
+from lucos.cluster.etcd import identity, member, staging
 from lucos.cluster.etcd.connection import place_of
 from lucos.cluster.etcd.defragmentation import Note
 from lucos.cluster.etcd.identity import odd_one_out
@@ -197,6 +197,9 @@ class RegistrySupervisor(Controller):
     # --- rounds -------------------------------------------------------------------------------------------
 
     async def step(self) -> None:
+        if self._managed and staging.is_unsettled(self._config):
+            async with self.changing:
+                await self._attempt(asyncio.to_thread(staging.settle, self._config))
         if not self._rounds and self._managed and member.keeps(self._config):
             await self._attempt(asyncio.to_thread(member.service(self._config).start))
         self._rounds += 1

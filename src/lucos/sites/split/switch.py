@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from lucos.cluster.etcd.identity import IDENTITY, Identity
 from lucos.cluster.etcd.member import client_url
-from lucos.cluster.etcd.recovery import SAVED
+from lucos.cluster.etcd.staging import SAVED
 from lucos.cluster.etcd.state_file import KnownRegistry, endpoints_of, remember
 from lucos.common.atomic_files import write_durably
 from lucos.common.clock import now_s
