@@ -122,3 +122,19 @@ def test_a_stopped_vm_gets_its_disks_without_a_start(story, host):
     story.until(lambda: all(f"['{host}']" in it and "'closed'" in it for it in holders()))
     assert not ask(story, SwitchVe, "test", "start", ("test.db",)).error
     assert story.disk("test.db").written == 7
+
+
+@pytest.mark.parametrize(("named", "restored"), [("", "replicated"), ('durability = "host"', "host")])
+def test_the_backup_of_a_single_host_gets_the_default_durability_of_the_cluster(story, named, restored):
+    text = FILE.replace("[[vm]]", f'{named}\n[reliability]\nrestart = "on-failure"\n[[vm]]')
+    shop = Story(1)
+    assert not shop.run(parse_ve(text)).error
+    (backed_up,) = shop.records["ve/shop"].vms
+    assert backed_up.durability == "host"
+
+    ve, sources = copy(story)
+    vm = replace(ve.vms[0], leased=backed_up.leased, waits_for_host=backed_up.waits_for_host)
+    ve = replace(ve, vms=(vm,), reliability=shop.records["ve/shop"].reliability)
+    assert not ask(story, CreateVe, ve, sources).error
+    assert story.records["ve/test"].vms[0].durability == restored
+    assert story.luc.fleet.lives("test.db")[0].spec.durability == restored

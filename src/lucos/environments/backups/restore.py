@@ -25,7 +25,7 @@ from lucos.environments.addresses.ve_networks import check_range, give_addresses
 from lucos.environments.backups.contents import kept_volumes
 from lucos.environments.cluster_rules.followers import renewed
 from lucos.environments.context import TrackerContext
-from lucos.environments.durability import volumes_of
+from lucos.environments.durability import volumes_of, with_durability
 from lucos.environments.machine_state import with_boards
 from lucos.environments.messages import Managed, ManageVms, Surveyed, SwitchVe
 from lucos.environments.name_lookup import check_placeable, find_ve, resolve_ve
@@ -146,7 +146,7 @@ async def _checked(ctx: TrackerContext, survey: Surveyed, ve: VirtualEnvironment
         hint = f"{_AS_COPY}; or luc rm {ve.name} first, which moves its disks to the trash"
         raise AlreadyExists(f"a VE called {ve.name} exists already", hint=hint)
     await _check_names(ctx, ve)
-    ve = await renewed(ctx, with_rules(ve))
+    ve = await renewed(ctx, with_durability(survey, with_rules(ve)))
     try:
         with_lans(survey, ve)
         await check_range(ctx, survey, ve)
