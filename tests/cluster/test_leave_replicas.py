@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from contextlib import closing
 from random import Random
 from unittest.mock import Mock
@@ -14,7 +17,8 @@ from lucos.cluster import etcd
 from lucos.cluster.disk_service import IMAGES
 from lucos.cluster.join import host_detection, leave, setup, systemd
 from lucos.cluster.join.revocation import Removed
-from lucos.control.config import AgentConfig, Identity
+from lucos.common.errors import Refused
+from lucos.control.config import LAB_REGISTRY, AgentConfig, Identity, RegistryConfig
 from lucos.disks.pools.table import PoolChange, PoolTable
 from lucos.disks.store.upkeep import release
 from lucos.model.vm.volume import seal_image
@@ -98,3 +102,21 @@ def test_a_confirmed_leave_frees_the_drives(leaver):
     leaver.leave()
     assert not leaver.replica.exists()
     assert not [*leaver.host.folder.iterdir()]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a drive")
+def test_a_drive_that_is_mounted_in_the_state_folder_is_emptied(tmp_path):
+    clear = f"import pathlib, {leave.__name__} as leave; leave._clear(pathlib.Path(), False, ())"
+    script = 'mkdir etcd; mount -t tmpfs drive etcd; touch a etcd/db z; "$0" -c "$1"; find . -mindepth 1'
+    command = ["unshare", "--mount", "sh", "-ec", script, sys.executable, clear]
+    assert subprocess.check_output(command, cwd=tmp_path, text=True) == "./etcd\n"
+
+
+def test_a_lab_host_does_not_delete_the_registry_of_its_lab(tmp_path, monkeypatch):
+    config = AgentConfig(
+        Identity("h3", "192.0.2.1", state_dir=str(tmp_path)), registry=RegistryConfig(LAB_REGISTRY)
+    )
+    monkeypatch.setattr(setup, "member_config", lambda _: config)
+    monkeypatch.setattr(host_detection, "check_root", lambda _: None)
+    with pytest.raises(Refused, match="h3 is a lab host"):
+        leave.leave(tmp_path, print, force=False, images=True)

@@ -123,6 +123,10 @@ class HypervisorConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     program: str = ""
 
 
+LAB_REGISTRY = "/var/lib/luc/registry/registry.db"
+"""The `path` on each host of a lab, where the folder is shared with the other hosts."""
+
+
 class RegistryConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """[registry]: the cluster database, which stores VEs, leases and queues; the same for all agents.
 

@@ -20,6 +20,7 @@ from lucos.common.atomic_files import replacing
 from lucos.common.child_processes import run_program
 from lucos.common.errors import LucError, OperationFailed
 from lucos.control.config import (
+    LAB_REGISTRY,
     MEMBERSHIP_PORT,
     AgentConfig,
     HypervisorConfig,
@@ -328,7 +329,7 @@ def _write_agent_files(record: LabRecord, host: Host) -> None:
         hypervisor=HypervisorConfig(
             driver=record.driver, program=record.program and _PROGRAM, migration_address=host.address
         ),
-        registry=RegistryConfig("/var/lib/luc/registry/registry.db", _etcd_urls(record, host)),
+        registry=RegistryConfig(LAB_REGISTRY, _etcd_urls(record, host)),
         scheduler=record.scheduler,
         network=NetworkConfig(encrypt="between-sites", relay=Relay(first.name, first.address))
         if host.nat and not host.autonomous

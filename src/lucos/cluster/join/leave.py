@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import shutil
 from collections.abc import Callable, Container
 from pathlib import Path
@@ -17,7 +18,7 @@ from lucos.cluster.key_exchange import keys_file
 from lucos.common.atomic_files import write_durably
 from lucos.common.errors import Refused, Unreachable
 from lucos.common.plain import counted
-from lucos.control.config import AgentConfig
+from lucos.control.config import LAB_REGISTRY, AgentConfig
 from lucos.control.event_log import progress_printer
 from lucos.disks.pools.layout import POOLS, REPLICAS, in_all_pools, is_mounted
 from lucos.disks.replication.roles import JOURNALS
@@ -45,6 +46,12 @@ def leave(directory: Path, say: Callable[[str], None], *, force: bool, images: b
         config_files.erase(directory)
         say("this host is in no cluster")
         return
+    if config.registry.path == LAB_REGISTRY:
+        node = config.agent.node
+        raise Refused(
+            f"{node} is a lab host, and shares the files that it would delete with the other hosts",
+            hint=f"luc host drain {node}, then luc lab kill {node} and luc host rm {node}",
+        )
     departed = directory / _DEPARTED
     if not departed.exists():
         write_durably(departed, _HANDED_OVER if _depart(config, force, say) else b"")
@@ -131,14 +138,20 @@ def _clear(state_dir: Path, images: bool, kept: Container[str]) -> None:
     shared, own = state_dir / SHARED_IMAGES, state_dir / IMAGES
     # Without a hand-over, the marker may be left from an earlier try that was interrupted.
     if (shared / GIVEN).exists() and not kept:
-        shutil.rmtree(shared)
+        _delete(shared)
     elif (shared / WHOLE).exists() and not own.exists():
         shared.rename(own)  # the cluster's last host has all images
         (own / WHOLE).unlink()
     for path in state_dir.iterdir():
         if path.name in kept or (path.name.partition(".")[0] in (IMAGES, SHARED_IMAGES) and not images):
             continue
-        if path.is_dir() and not path.is_symlink():
-            shutil.rmtree(path)
-        else:
-            path.unlink()
+        _delete(path)
+
+
+def _delete(path: Path) -> None:
+    """Of a mount point, only the content is deleted."""
+    try:
+        shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()
+    except OSError as error:
+        if error.errno != errno.EBUSY or any(path.iterdir()):
+            raise
