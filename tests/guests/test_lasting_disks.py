@@ -144,7 +144,7 @@ def test_commands_take_seals_as_versions(three: GuestLab, tmp_path: Path) -> Non
     write(three, "zero")
     wait_until(lambda: three.luc("disk", "ls").count("replicated to") == 2, BOOT_S, "replicas", poll_s=1.0)
     first = seal("one")
-    assert three.luc("disk", "ls").count("replica off: no cache") == 2
+    assert three.luc("disk", "ls").count("replica not fetched: no cache") == 2
     three.luc("image", "export", seal("two"), str(tmp_path / "two.raw"))
     with (tmp_path / "two.raw").open("rb") as file:
         assert file.read(4) == b"two\n"

@@ -72,7 +72,7 @@ def free_share(folder: str) -> float:
 
 def report_without_cache(root: Path) -> FetchReport:
     """For a host with a single store, or whose cache has failed to open."""
-    return FetchReport(dict.fromkeys(_replicas(root), "off: no cache"))
+    return FetchReport(dict.fromkeys(_replicas(root), "not fetched: no cache"))
 
 
 def _replicas(root: Path) -> Iterable[str]:
@@ -112,7 +112,7 @@ class BackgroundFetch:
         if done_pct == 100:
             return "whole"
         if not self._rate_bytes_s:
-            return "off: fetch_mibps is 0"
+            return "not fetched: fetch_mibps is 0"
         if not self._has_space():
             return f"{done_pct} %: {_NO_SPACE}"
         return f"{done_pct} %: failing, see luc doctor --all" if disk and disk.failure else f"{done_pct} %"
