@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from unittest.mock import AsyncMock, Mock, patch
 
@@ -38,6 +39,7 @@ pytestmark = pytest.mark.slow
 play = test_whole_moves.play
 
 PLAIN = SHOP.replace('restart = "on-failure"', "")
+ONE_VM = '[ve]\nname = "shop"\nimage = "mini"\n[[vm]]\nname = "web"\n'
 STORED = SHOP.replace('name = "db"', 'name = "db"\ndurability = "every 5 min"')
 
 
@@ -213,6 +215,24 @@ def test_a_broken_live_transfer_resumes_on_the_copied_checkpoints(play, monkeypa
         await roll_back(history, "lyon", *made)
 
     play(story)
+
+
+@pytest.mark.parametrize("text", [ONE_VM, SHOP], ids=["one VM", "two VMs"])
+def test_a_command_that_is_repeated_during_the_copy_finds_the_ve_in_its_target(play, monkeypatch, text):
+    async def story(history):
+        async def repeat():
+            repeated.append(asyncio.create_task(history.move("shop", "lyon")))
+
+        repeated = []
+        await checkpoint(history, "paris")
+        before(monkeypatch, Close, repeat)
+        outcomes = await history.move("shop", "lyon"), await repeated[0]
+        assert [it.note for it in outcomes].count("it is in lyon already") == 1
+        await history.wait(80.0)
+        await history.only_in("lyon")
+        assert len(await CHECKPOINTS.values(history.agent("lyon"))) == 1
+
+    play(story, text)
 
 
 def test_only_a_site_that_had_the_ve_holds_up_its_restore(play):

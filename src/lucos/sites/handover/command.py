@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from hashlib import sha256
 
@@ -20,7 +20,7 @@ from lucos.access.owners.stock import images_in
 from lucos.api import requests
 from lucos.api.requests import AddSite, CheckPart, DescribePart, GetPart, Migrate, RecordPart, SendPart
 from lucos.common.clock import now_s
-from lucos.common.errors import LucError, OperationFailed, Refused, UnknownObject, Unreachable
+from lucos.common.errors import LucError, OperationFailed, Refused, Stale, UnknownObject, Unreachable
 from lucos.common.plain import listed
 from lucos.common.tasks import running
 from lucos.control.context import Context
@@ -35,7 +35,7 @@ from lucos.environments.records.spans import check_divisible, check_movable, is_
 from lucos.environments.records.ves import VES
 from lucos.model import Outcome, VirtualEnvironment, VmState
 from lucos.model.ve.departure import Departure
-from lucos.model.ve.span import PartState, SpanChange
+from lucos.model.ve.span import PartState, PartVm, SpanChange
 from lucos.model.vm.durability import standby_of
 from lucos.model.vm.near import site_in
 from lucos.model.vm.volume import may_be_volume
@@ -161,7 +161,7 @@ class SiteMigration:
         try:
             parts = await self._settled_parts((*(part.members or [self._home]), self._target))
         except SpanChanged:
-            if self._home == self._target or not await self._has_arrived(part):
+            if self._home == self._target or not await self._have_arrived(part.vms):
                 raise
             return await SiteMigration(context, self._target, self._request).run(only_from)
         owners = owners_of(parts)
@@ -174,14 +174,27 @@ class SiteMigration:
             if self._request.node.lower() != self._target.lower():
                 hint = f"within a site, name one running VM: luc migrate {vms[0]} HOST"
                 raise Refused(f"{subject} is in {self._target} already", hint=hint)
-            return Outcome(subject, True, node=self._target, note=f"it is in {self._target} already")
+            return self._already_there()
         leaving = {site: tuple(vm for vm in vms if owners[vm] == site) for site in sorted(sources)}
-        return await self._move(parts, leaving)
+        try:
+            return await self._move(parts, leaving)
+        except (UnknownObject, Stale):  # a command that was still copying disks may have sent the VMs first
+            with suppress(LucError):
+                await self._settled_parts((*parts,))
+            moved = {vm: parts[site].vms[vm] for site, own in leaving.items() for vm in own}
+            if not await self._have_arrived(moved):
+                raise
+        if self._request.node.lower() == self._target.lower():
+            return self._already_there()
+        return await SiteMigration(context, self._target, self._request).run(only_from)
 
-    async def _has_arrived(self, part: PartState) -> bool:
+    def _already_there(self) -> Outcome:
+        return Outcome(self._request.vm, True, node=self._target, note=f"it is in {self._target} already")
+
+    async def _have_arrived(self, vms: Mapping[str, PartVm]) -> bool:
         """Whether another command has moved these VMs to the target. A namesake has other UUIDs."""
         there = (await ask(self._context, self._target, GetPart(self._name))).vms
-        return bool(part.vms) and all(it.uuid and there.get(vm) == it for vm, it in part.vms.items())
+        return bool(vms) and all(it.uuid and there.get(vm) == it for vm, it in vms.items())
 
     async def _move(self, parts: Parts, leaving: dict[str, tuple[str, ...]]) -> Outcome:
         context = self._context
