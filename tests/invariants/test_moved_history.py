@@ -31,8 +31,10 @@ from lucos.hypervisors.simulated.crossings import Crossings
 from lucos.model import LanLink
 from lucos.model.ve.backup import Keep, Schedule
 from lucos.sites.cargo.channel import Channel
+from lucos.sites.health import examine_sites
 from lucos.sites.spans import routing
 from lucos.volumes.records import VOLUMES
+from lucos.volumes.safety import trash_reason
 from support.images.simulated_backups import at_once, disk_service, nobody
 
 pytestmark = pytest.mark.slow
@@ -233,6 +235,24 @@ def test_a_command_that_is_repeated_during_the_copy_finds_the_ve_in_its_target(p
         assert len(await CHECKPOINTS.values(history.agent("lyon"))) == 1
 
     play(story, text)
+
+
+def test_what_is_arriving_is_not_reported_as_left_behind(play, monkeypatch):
+    async def story(history):
+        async def look():
+            seen.append({site: str(await examine_sites(history.agent(site))) for site in ("paris", "lyon")})
+            trash = (it for each in await VOLUMES.values(history.agent("lyon")) for it in each.trash)
+            reasons.update(map(trash_reason, trash))
+
+        seen, reasons = [], set()
+        await checkpoint(history, "paris")
+        before(monkeypatch, Close, look)
+        before(monkeypatch, Record, look)
+        await history.move("shop", "lyon")
+        assert [[site for site in it if "has left this site" in it[site]] for it in seen] == [[], ["paris"]]
+        assert reasons == {"a copy for a migration from the site paris"}
+
+    play(story)
 
 
 def test_only_a_site_that_had_the_ve_holds_up_its_restore(play):

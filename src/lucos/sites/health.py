@@ -105,6 +105,8 @@ async def examine_sites(agent: AgentContext) -> list[Finding]:
 
 
 async def _departed_ves(agent: AgentContext) -> list[str]:
+    """A VE that is arriving has no VM either, and a void checkpoint that reserves its numbers."""
     parts = [await VES.get(agent, span.ve.name) for span in await SPANS.values(agent) if span.temporary]
-    empty = (part.name for part in parts if part and not part.vms)
-    return [name for name in empty if await CHECKPOINTS.records(agent, f"{name}/")]
+    empty = [part.name for part in parts if part and not part.vms]
+    found = {name: await CHECKPOINTS.values(agent, f"{name}/") for name in empty}
+    return [name for name, checkpoints in found.items() if not all(it.void for it in checkpoints)]

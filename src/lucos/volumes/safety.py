@@ -31,6 +31,8 @@ def trash_reason(volume: Volume) -> str:
             if volume.departed
             else "an aborted migration; may be incomplete"
         )
+    if volume.why is Why.REPLACED and volume.cargo:
+        return f"a copy for a migration from the site {volume.cargo.peer}"
     if volume.why is Why.REPLACED and volume.boot:
         return f"a former boot disk, from {volume.boot.image or 'no image'}"
     return _REASONS[volume.why] if volume.why else ""
