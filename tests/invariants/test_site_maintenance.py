@@ -3,11 +3,13 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 from test_site_migrations import cut_at_the_commit, play
 
 from lucos.agent.operations.upgrades import arrivals_at
 from lucos.api import requests
 from lucos.environments.records.moves import MOVES
+from lucos.overlay.members import Status
 
 pytestmark = pytest.mark.slow
 PATIENCE_S = 400.0
@@ -53,5 +55,28 @@ def test_an_upgrade_sees_an_arrival():
         await history.type("paris", requests.Migrate("shop.db", "paris"))
         await moving
         assert not await arrivals_at(lyon, "h5")
+
+    play(story)
+
+
+def test_a_removed_host_no_longer_counts_in_its_site(monkeypatch):
+    async def story(history):
+        async def hosts():
+            rows = await history.agent("paris").call(requests.SiteLs())
+            return next((it.hosts_up, it.hosts) for it in rows if it.name == "lyon")
+
+        history.calm_s["lyon"] = 1e9
+        history.luc.crash_host("h6")
+        gossip = [
+            replace(it, status=Status.LEFT) if it.node == "h6" else it
+            for it in history.agent("lyon").members()
+        ]
+        for host in ("h4", "h5"):
+            monkeypatch.setattr(history.agents[host], "members", gossip.copy)
+        await history.wait(60.0)
+        assert await hosts() == (2, 3)
+        await history.agent("lyon").call(requests.Remove("h6"))
+        await history.wait(5.0)
+        assert await hosts() == (2, 2)
 
     play(story)

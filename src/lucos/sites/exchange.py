@@ -131,6 +131,9 @@ async def summarise(
     if any(vm.leased for ve in survey.ves for vm in ve.on):
         exposure = await asyncio.to_thread(exposure_of, survey, await lineages_of(agent), voters)
     external = any(not store.startswith("luc:") for store in agent.config.images.stores)
+    if any(host.status != "alive" for host in hosts):  # gossip remembers a removed host for an hour
+        removed = (await agent.roster.removals()).keys() - (await agent.roster.hosts()).keys()
+        hosts = [host for host in hosts if host.status == "alive" or host.name not in removed]
     sites = await asyncio.to_thread(site_rows, hosts, exposure, voting, external_store=external)
     sites = with_lags(sites, survey.ves, await lags_of(agent, survey.ves))
     return replace(summary, sites=(*sites,))
