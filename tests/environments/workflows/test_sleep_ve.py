@@ -73,6 +73,25 @@ def test_a_host_that_comes_back_gives_up_what_woke_elsewhere(asleep: Story) -> N
     asleep.check()
 
 
+@pytest.mark.parametrize("early_ms", range(-6, 12, 2))
+def test_a_pause_that_outlasts_its_suspend_is_undone(early_ms: int) -> None:
+    """The resume begins as a hung agent continues, and may find the suspend's order under way there."""
+    story = Story(nodes=4)
+    story.started("shop", *VMS, memory_mib=600, restart=Restart.ON_FAILURE)
+    slow = story.where("shop.db")
+    at = other_than(story, slow, story.where("shop.web"))
+    story.client.tell(at, ENVIRONMENTS, lambda c: SwitchVe(c, "shop", "suspend"))
+    story.until(lambda: story.records["ve/shop"].state is VeState.SLEEPING)
+    story.luc.simulation.nodes[slow].stall(3.0)
+    story.pass_time(3.0 - early_ms / 1000)
+    story.switch("resume", "shop", at=at)
+    story.pass_time(30.0)
+    assert "vm.pause" in story.kinds("shop.db")
+    assert sorted(story.luc.fleet.running()) == sorted(IDS)
+    assert story.records["ve/shop"].settled
+    story.check()
+
+
 def test_a_vm_that_fails_later_boots_from_the_disk_it_had(asleep: Story) -> None:
     """What its memory was is long over."""
     assert not asleep.switch("resume", "shop").error

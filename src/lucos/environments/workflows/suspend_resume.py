@@ -151,6 +151,9 @@ async def _switch(ctx: TrackerContext, request: SwitchVe, *, again: bool) -> tup
                 endings += tuple(Outcome(vm, False, WAITING, error="loading its memory") for vm in loading)
         else:
             plan = _stop_plan(ve, here)
+        # An order of an interrupted switch may still change a VM that seems to be at its goal.
+        changing = doing(survey, ve.name, "pause", "unpause", "suspend", "resume")
+        whole = whole and {step.action.vm for step in plan.actions}.issuperset(changing)
         outcomes, done = await execute_plan(ctx, ve, plan, images, whole=whole, lost=behind, booted=booted)
     if done and ve.state is VeState.SLEEPING and all(vm.id in here for vm in ve.on):
         return await _keep(ctx, ve.name, outcomes)
