@@ -21,9 +21,9 @@ from lucos.environments.messages import (
     RestoreVe,
     UndoVe,
 )
-from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.model import DataDisk, Restart, VirtualEnvironment
 from lucos.model.vm.data_disk import DISKS_MAX
+from lucos.volumes.records import DISKS, DiskRecord
 
 DATA = DataDisk("data", 10)
 ALL_BUT_ONE = tuple(DataDisk(f"d{number}", 1) for number in range(1, DISKS_MAX))

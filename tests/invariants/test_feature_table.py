@@ -31,13 +31,13 @@ from lucos.common.jsonlines import OPENED
 from lucos.control.table import TABLE
 from lucos.environments.publishing.ports import PUBLISHED
 from lucos.environments.records.checkpoints import CHECKPOINTS
-from lucos.environments.records.disk_claims import DISKS
 from lucos.model.ve.backup import Schedule
 from lucos.model.ve.edits import Edits, NicEdit, PortEdit
 from lucos.model.vefile import VeFile
 from lucos.model.vm.pools import PoolRow
 from lucos.resources.messages import HOST, PoolsMeasured
 from lucos.simulator.agent import create_keys
+from lucos.volumes.records import DISKS
 from lucos.web.logins import code_flow
 from support.history.draws import LAN
 from support.history.shop import DB, VMS, WEB, Shop, Situation

@@ -25,7 +25,6 @@ from lucos.environments.backups.records import SCHEDULES, TARGETS, TagSchedule, 
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, CheckpointVe, RestoreVe, SwitchVe
 from lucos.environments.records.checkpoints import CHECKPOINTS
-from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.moves import MOVES
 from lucos.environments.records.spans import SPANS
 from lucos.environments.records.ves import VES
@@ -42,7 +41,7 @@ from lucos.sites.handover.automatic import round_trip_s
 from lucos.sites.handover.messages import OFFER, Accepted, ArrivalBroken, Offer
 from lucos.sites.health import examine_sites
 from lucos.sites.spans import coordinator
-from lucos.volumes.records import VOLUMES, key_of
+from lucos.volumes.records import DISKS, VOLUMES, DiskRecord, key_of
 
 pytestmark = pytest.mark.slow
 

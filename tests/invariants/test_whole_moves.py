@@ -17,7 +17,6 @@ from lucos.api import requests
 from lucos.common.errors import LucError, Refused, Unreachable
 from lucos.control.context import Context
 from lucos.environments.publishing.ports import PUBLISHED
-from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.moves import MOVES
 from lucos.environments.records.spans import SPANS, described_ve
 from lucos.environments.records.ves import VES
@@ -29,7 +28,7 @@ from lucos.simulator.federation import Federation
 from lucos.sites.handover import admission, departure
 from lucos.sites.handover.messages import Accepted
 from lucos.sites.spans import coordinator
-from lucos.volumes.records import VOLUMES
+from lucos.volumes.records import DISKS, VOLUMES
 
 pytestmark = pytest.mark.slow
 

@@ -30,7 +30,6 @@ from lucos.control.roster import NAMES, Named, Roster
 from lucos.disks.store.storage_hosts import StorageHost
 from lucos.environments.publishing.floating_ips import ADDRESSES
 from lucos.environments.publishing.ports import PUBLISHED, Entrance, Published
-from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.ves import VES
 from lucos.images.blobs import Blobs
 from lucos.images.blobs.catalogue import Catalogue
@@ -53,7 +52,7 @@ from lucos.sites.split.records import Blocking, image_records, result, values_in
 from lucos.sites.split.services import SplitServices, seeds_of
 from lucos.storage.registry_bar import BarredConnection
 from lucos.volumes.lineage import Lineage, Seal, Volume, VolumeState, Why
-from lucos.volumes.records import VOLUMES
+from lucos.volumes.records import DISKS, VOLUMES, DiskRecord
 from support.etcd_members import address as loopback
 
 PLACES = {f"h{n}": Place(loopback(n), 7411, "paris" if n == 1 else "nantes") for n in (1, 2, 3)}

@@ -19,7 +19,6 @@ from lucos.backups.operations.restore import restore
 from lucos.cli.main import main
 from lucos.common.errors import AlreadyExists, Forbidden, Refused, UnknownObject, Unreachable
 from lucos.control.context import Caller, Context
-from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.spans import SPANS, begin_move, end_move, shared_with
 from lucos.environments.records.ves import VES
 from lucos.environments.workflows.remove import only
@@ -29,6 +28,7 @@ from lucos.sites.handover.admission import offer_for
 from lucos.sites.spans import coordinator, files
 from lucos.sites.spans.lost_parts import SERVICE
 from lucos.sites.spans.records import LOSSES
+from lucos.volumes.records import DISKS
 from support.cells.served import served_cells
 from support.web.owners import add_image
 

@@ -8,7 +8,6 @@ import pytest
 from lucos.api import requests
 from lucos.common.clock import unix_s
 from lucos.common.errors import InputError, Refused
-from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.ves import VES
 from lucos.environments.vefile.reader import parse_ve
 from lucos.environments.vefile.update import check_warnings, checks_of, has_unused_checks
@@ -18,6 +17,7 @@ from lucos.model.ve.edits import Edits
 from lucos.model.ve.update import MANAGED
 from lucos.model.vefile import VeFile
 from lucos.sites.trials.records import TRIALS, Phase, submit, undo, withdraw
+from lucos.volumes.records import DISKS
 from support.chain import Chain
 
 VM = "till.pos"

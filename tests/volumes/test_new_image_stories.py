@@ -7,12 +7,12 @@ from msgspec.structs import replace
 
 from lucos.api import requests
 from lucos.common.errors import Refused
-from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.ves import VES
 from lucos.environments.workflows.disks import boot_swap
 from lucos.hypervisors.cloud_init import seed_files
 from lucos.model import CloudInit, DataDisk
 from lucos.model.ve.edits import Edits
+from lucos.volumes.records import DISKS
 from support.history.draws import RESTART
 from support.history.scripted import described
 from support.storage.volume_story import VM, Story, fill_store

@@ -27,7 +27,6 @@ from lucos.environments.cluster_rules.record import CLUSTER_RULES
 from lucos.environments.publishing.floating_ips import ADDRESSES
 from lucos.environments.publishing.ports import NUMBERS, PUBLISHED
 from lucos.environments.records.checkpoints import CHECKPOINTS
-from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.moves import MOVES
 from lucos.environments.records.spans import LEFT_SPANS, SPANS
 from lucos.environments.records.standbys import STANDBYS
@@ -69,7 +68,7 @@ from lucos.sites.trials.records import TRIALS
 from lucos.sites.unfenced import RETURNED
 from lucos.sites.verdicts import RELAYED
 from lucos.storage.source_records import IMAGE_SOURCES
-from lucos.volumes.records import VOLUMES
+from lucos.volumes.records import DISKS, VOLUMES
 
 _RESTORE_ORDER: Tables = (
     CLUSTER_RULES,

@@ -17,7 +17,6 @@ from lucos.environments.durability import lives_in_store, volumes_of
 from lucos.environments.messages import Managed
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.publishing.ports import publish
-from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.moves import MOVES, Move, Owner
 from lucos.environments.records.spans import SPANS, Span
 from lucos.environments.records.ves import VES
@@ -31,7 +30,7 @@ from lucos.resources.messages import Execute
 from lucos.volumes.generation_ids import ZERO_SHARE
 from lucos.volumes.handover import Handover
 from lucos.volumes.lineage import Lineage, Why
-from lucos.volumes.records import change
+from lucos.volumes.records import DISKS, DiskRecord, change
 from lucos.volumes.transfers import notify
 
 _TAKES_RUNNING = VeState.RUNNING, VeState.STOPPED

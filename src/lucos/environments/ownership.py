@@ -12,11 +12,12 @@ from lucos.environments.backups.schedules import with_schedule_of
 from lucos.environments.context import TrackerContext
 from lucos.environments.messages import ChangeOwner, TagDisk, TagVe
 from lucos.environments.name_lookup import resolve_ve, unknown
-from lucos.environments.records.disk_claims import DISKS, DiskRecord, read_disks
+from lucos.environments.records.disk_claims import read_disks
 from lucos.environments.records.ves import amend
 from lucos.model import Outcome, VirtualEnvironment
 from lucos.model.events import EventKind
 from lucos.model.tags import changed_tags, checked_tags, has_tags
+from lucos.volumes.records import DISKS, DiskRecord
 
 
 def check_own(ctx: TrackerContext, ve: VirtualEnvironment | None, name: str) -> None:

@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
 
+import msgspec
 from msgspec.structs import replace
 
 from lucos.actors import Calls, address
@@ -15,6 +16,7 @@ from lucos.actors.conversation import together
 from lucos.actors.disks import ChangeImage, ImagesFound, ImageTask, LookUpImages, Verb
 from lucos.actors.ports import HYPERVISOR, Performed
 from lucos.common.errors import LucError, UnknownObject, Unreachable, from_wire
+from lucos.model import DataDisk
 from lucos.model.lifecycle import VolumeState
 from lucos.registry.client import NO_WRITE, NoWrite, compare_and_swap
 from lucos.registry.table import OnSplit, Owner, Table
@@ -26,6 +28,24 @@ VOLUMES = Table("volume/", Lineage, owner=Owner.VE, on_split=OnSplit.DIVIDE)
 STORE_S = 60.0
 """Timeout for an answer or a progress report from the store."""
 AT_ONCE = 8
+
+
+class DiskRecord(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A data disk, attached to `vm` ("": detached). `done` names a running command that blocks attaching.
+
+    `owner` is the user who created the disk; "" if an earlier release wrote the record.
+    `former_serial`: the UUID of the VM whose guest knew this copy by another name, and that name.
+    """
+
+    disk: DataDisk
+    vm: str = ""
+    done: str = ""
+    owner: str = ""
+    tags: tuple[str, ...] = ()
+    former_serial: tuple[str, str] | None = None
+
+
+DISKS = Table("disk/", DiskRecord, owner=Owner.DISK)
 
 
 def key_of(name: str) -> str:

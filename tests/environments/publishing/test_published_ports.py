@@ -13,10 +13,10 @@ from ve_stories import Story
 from lucos.actors import Message, node_of
 from lucos.actors.links import Arrange, Check, Checked, FindListeners, KnowNames, Listeners, Passing
 from lucos.environments.publishing.publisher import POLL_S
-from lucos.environments.records.disk_claims import DISKS
 from lucos.hypervisors.simulated.links import SimulatedLinks
 from lucos.model import DataDisk, Network, Publish, VirtualEnvironment
 from lucos.networks.host_addresses import HostAddresses
+from lucos.volumes.records import DISKS
 
 WEB = Publish(443, ("shop.web1", "shop.web2"), 8443)
 

@@ -9,7 +9,6 @@ from lucos.actors.ports import Record
 from lucos.environments.cargo.checkpoints import FOREIGN_LIFE
 from lucos.environments.durability import volumes_of
 from lucos.environments.records.checkpoints import CHECKPOINTS
-from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.standbys import STANDBYS
 from lucos.environments.records.undo_log import UNDO
 from lucos.environments.records.ves import VES
@@ -20,7 +19,7 @@ from lucos.model.vm.durability import standby_of
 from lucos.registry.table import Table
 from lucos.simulator.cells import SimulatedCell
 from lucos.simulator.cluster import SimulatedCluster
-from lucos.volumes.records import VOLUMES
+from lucos.volumes.records import DISKS, VOLUMES
 from support.history.model import NOTE, PAUSED, RUNNING, STOPPED, SUSPENDED, Checkpoint, Disk, State, Vm
 from support.history.site_draws import Layout
 

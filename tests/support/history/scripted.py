@@ -11,7 +11,6 @@ from lucos.api import requests
 from lucos.common.errors import LucError
 from lucos.control.journal import OPERATION_RECORDS
 from lucos.environments.records import checkpoints
-from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.ves import VES
 from lucos.environments.rename.intent import RENAMES, Phase
 from lucos.environments.vefile.reader import parse_ve
@@ -23,7 +22,7 @@ from lucos.model.vm.data_disk import OF_DISK
 from lucos.simulator.agent import SimulatedAgent
 from lucos.volumes.lineage import Volume
 from lucos.volumes.lost_records import recovered_value
-from lucos.volumes.records import VOLUMES
+from lucos.volumes.records import DISKS, VOLUMES, DiskRecord
 from lucos.volumes.settings import VolumeSettings
 from support.history.draws import KINDS, Answer
 from support.history.hosts import Hosts

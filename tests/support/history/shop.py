@@ -20,7 +20,6 @@ from lucos.api.web import Credentials, WebSettings
 from lucos.common.errors import LucError
 from lucos.environments.publishing.ports import PUBLISHED
 from lucos.environments.records.checkpoints import CHECKPOINTS
-from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.spans import SPANS
 from lucos.environments.records.ves import VES
 from lucos.hypervisors.simulated.host import Domain
@@ -30,6 +29,7 @@ from lucos.registry.table import Table
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from lucos.simulator.cluster import SimulatedCluster
 from lucos.simulator.platform import Platform
+from lucos.volumes.records import DISKS
 from support.history.draws import Answer, Command
 from support.history.federated import FederatedBackend
 from support.history.observation import values_in

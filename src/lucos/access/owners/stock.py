@@ -18,7 +18,6 @@ from lucos.control.config import AgentConfig
 from lucos.control.queries.trackers import documents_of, lineages_of, reports_of, specs_on
 from lucos.environments.accounts import Account, stem_of
 from lucos.environments.records import checkpoints, ves
-from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.spans import SPANS, Span
 from lucos.environments.records.standbys import STANDBYS, Standby
 from lucos.environments.records.undo_log import UNDO, Undo
@@ -33,6 +32,7 @@ from lucos.model.ve.vjob import INPUT_BYTES_MAX
 from lucos.model.vm.volume import EMPTY_SEAL_VERSION, may_be_seal, seal_image
 from lucos.resources.schedulers.queue.records import VJOBS
 from lucos.volumes.lineage import Lineage, Volume
+from lucos.volumes.records import DISKS, DiskRecord
 
 STEPS_KEPT = 20_000
 _steps_bytes: dict[tuple[bytes, bytes], int] = {}

@@ -24,13 +24,12 @@ from lucos.environments.accounts import Account, stem_of
 from lucos.environments.messages import Managed, Surveyed
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.records import checkpoints, ves
-from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.undo_log import UNDO
 from lucos.model import Event
 from lucos.model.events import EventKind
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.resources.schedulers.queue import Queued
-from lucos.volumes.records import VOLUMES
+from lucos.volumes.records import DISKS, VOLUMES
 
 _EVENT_TOPICS = ("ve", "vm", "fleet", "migration", "volume", "vjob", "near")
 _VM_ID = re.compile(r"(?<![\w.-])([\w-]+)(\.[\w-]+)+")

@@ -35,7 +35,6 @@ from lucos.environments.backups.contents import kept_volumes, pooled_volumes
 from lucos.environments.backups.restore import CheckNewVe, CreateVe
 from lucos.environments.name_lookup import find_ve, resolve_target, ve_of
 from lucos.environments.records.checkpoints import CHECKPOINTS, choose, of_sleep
-from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.workflows.checkpoint import ForgetSnapshot, SnapshotVms
 from lucos.environments.workflows.start import check_not_ending
 from lucos.model import DataDisk, VeCheckpoint, VeState, VirtualEnvironment, VmSpec
@@ -43,6 +42,7 @@ from lucos.model.caveats import Caveat
 from lucos.model.names import VE_NAME_RULE, is_ve_name
 from lucos.model.vm.template import template_of
 from lucos.registry.releases import all_upgraded
+from lucos.volumes.records import DISKS
 from lucos.volumes.seals import FOR_CLONE
 
 

@@ -17,10 +17,10 @@ from lucos.compat.disk_operations import current_request
 from lucos.control.context import Context, Permission
 from lucos.control.table import operation
 from lucos.environments.messages import ManageDisk, TagDisk
-from lucos.environments.records.disk_claims import DISKS
 from lucos.model import DataDisk, Outcome
 from lucos.model.tags import checked_tags
 from lucos.model.vm.volume import seal_of
+from lucos.volumes.records import DISKS
 
 
 @operation(

@@ -29,12 +29,12 @@ from lucos.control.table import operation
 from lucos.environments.durability import volumes_of
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, instances_of, known_vms, resolve_vm, unknown
-from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.ves import revision_of
 from lucos.model import Detail
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.sites.copies.lag import standby_facts
 from lucos.sites.spans.routing import span_facts
+from lucos.volumes.records import DISKS
 
 
 @operation(requests.Info, needs=Permission.LOOK, owners=rule(name=Scope.spelling))

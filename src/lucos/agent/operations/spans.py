@@ -23,7 +23,6 @@ from lucos.control.queries.vjobs import check_name
 from lucos.control.table import operation
 from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS, ApplyVe
-from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.spans import SPANS, Span, check_not_moving, part_of
 from lucos.environments.records.ves import VES
 from lucos.environments.validation import checked_ve
@@ -41,6 +40,7 @@ from lucos.sites.handover.span_cell import shrink_everywhere
 from lucos.sites.networks.hooks import spans_changed
 from lucos.sites.spans.images import missing_images
 from lucos.sites.spans.members import add_member, drop_members
+from lucos.volumes.records import DISKS
 
 _step = partial(operation, needs=Permission.OPERATE, local=True, forwarded=True)
 """Only a coordinating agent sends a step, never a client over HTTPS."""

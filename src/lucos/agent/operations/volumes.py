@@ -35,7 +35,6 @@ from lucos.environments.messages import ListLosses, ManageAside, Surveyed, UndoV
 from lucos.environments.name_lookup import locations, unknown, ve_of
 from lucos.environments.ownership import none_tagged
 from lucos.environments.records import checkpoints
-from lucos.environments.records.disk_claims import DISKS, DiskRecord
 from lucos.environments.records.undo_log import UNDO
 from lucos.model.entities import pools_of
 from lucos.model.lifecycle import VolumeState
@@ -45,6 +44,7 @@ from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import memory_seal
 from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.lineage import Lineage, Volume, Why
+from lucos.volumes.records import DISKS, DiskRecord
 from lucos.volumes.safety import UNTRACKED, current_risk, safety, trash_reason
 
 

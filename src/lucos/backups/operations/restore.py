@@ -37,7 +37,6 @@ from lucos.environments.backups.schedules import schedule_in, with_schedule_of
 from lucos.environments.backups.space import able_hosts, choose_hosts
 from lucos.environments.durability import volumes_of
 from lucos.environments.messages import ManageAside, SwitchVe
-from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.ves import VES
 from lucos.environments.rename.specs import renamed
 from lucos.environments.vefile.identity import restore_notes
@@ -53,6 +52,7 @@ from lucos.sites.names.backups import check_not_migrated
 from lucos.sites.spans.routing import check_in_no_site
 from lucos.storage import protocol
 from lucos.storage.repository import Damaged, Repository
+from lucos.volumes.records import DISKS
 
 TRIES, OUTAGE_S, ASK_S = 5, 3600.0, 10.0
 """Attempts for a restore that copies all data first. Each retry waits up to `OUTAGE_S` for the target."""

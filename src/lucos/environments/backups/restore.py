@@ -32,7 +32,7 @@ from lucos.environments.name_lookup import check_placeable, find_ve, resolve_ve
 from lucos.environments.placement import solution_of, with_rules
 from lucos.environments.protection import check_unprotected
 from lucos.environments.records import disk_claims
-from lucos.environments.records.disk_claims import DISKS, read_disks, undone
+from lucos.environments.records.disk_claims import read_disks, undone
 from lucos.environments.records.spans import check_rollback
 from lucos.environments.records.ves import VES, create, overwrite
 from lucos.environments.workflows.disks.trash import delete_volumes
@@ -48,7 +48,7 @@ from lucos.model.vm.volume import EMPTY_SEAL_VERSION, seal_image, seal_of
 from lucos.resources.messages import VOLUME_MANAGER
 from lucos.volumes.clones import clone_volume
 from lucos.volumes.lineage import Lineage, Why, display_name
-from lucos.volumes.records import AT_ONCE, STORE_S, change, finish_tasks, look_up, read_named
+from lucos.volumes.records import AT_ONCE, DISKS, STORE_S, change, finish_tasks, look_up, read_named
 from lucos.volumes.seals import find_seals
 from lucos.volumes.transfers import held_disks, notify
 

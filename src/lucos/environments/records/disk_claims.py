@@ -9,7 +9,6 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 from functools import partial
 
-import msgspec
 from msgspec.structs import replace
 
 from lucos.common.errors import LucError, Refused, UnknownObject
@@ -18,26 +17,7 @@ from lucos.environments.name_lookup import ve_of
 from lucos.environments.records.moves import MOVES
 from lucos.environments.records.ves import VES
 from lucos.model import DataDisk, VirtualEnvironment, VmSpec
-from lucos.registry.table import Owner, Table
-from lucos.volumes.records import read_named
-
-
-class DiskRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A data disk, attached to `vm` ("": detached). `done` names a running command that blocks attaching.
-
-    `owner` is the user who created the disk; "" if an earlier release wrote the record.
-    `former_serial`: the UUID of the VM whose guest knew this copy by another name, and that name.
-    """
-
-    disk: DataDisk
-    vm: str = ""
-    done: str = ""
-    owner: str = ""
-    tags: tuple[str, ...] = ()
-    former_serial: tuple[str, str] | None = None
-
-
-DISKS = Table("disk/", DiskRecord, owner=Owner.DISK)
+from lucos.volumes.records import DISKS, DiskRecord, read_named
 
 
 class DiskTaken(Refused):

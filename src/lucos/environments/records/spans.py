@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from lucos.common.errors import Forbidden, Refused, UnknownObject
 from lucos.environments.machine_state import cold
 from lucos.environments.name_lookup import ve_of
-from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.ves import VES
 from lucos.environments.vefile.pending import as_booted
 from lucos.model import Constraint, Publish, VeState, VirtualEnvironment, VmSpec
@@ -27,6 +26,7 @@ from lucos.model.ve.span import Home, PartState, SpanChange
 from lucos.model.vm.durability import HOST
 from lucos.registry.client import NO_WRITE, Caller, NoWrite, compare_and_swap
 from lucos.registry.table import Secret, Table
+from lucos.volumes.records import DISKS
 
 DIVISIBLE_RULES = ("lonely", "preserve", "split", "spread")
 """Sites share no host, so these rules hold for the whole VE if they hold in each site."""

@@ -16,7 +16,6 @@ from lucos.environments.context import TrackerContext
 from lucos.environments.publishing.ports import PUBLISHED, Published
 from lucos.environments.records import checkpoints
 from lucos.environments.records.checkpoints import CHECKPOINTS
-from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.locks import PATIENCE_S
 from lucos.environments.records.spans import SPANS
 from lucos.environments.records.undo_log import PARKED, UNDO, number_in, read_undos
@@ -30,7 +29,7 @@ from lucos.model.vm.data_disk import OF_DISK
 from lucos.registry.client import find_record
 from lucos.registry.table import Table
 from lucos.volumes.lineage import Lineage, Volume, Why
-from lucos.volumes.records import VOLUMES, finish_tasks, key_of, look_up, new_seed, read_lineages
+from lucos.volumes.records import DISKS, VOLUMES, finish_tasks, key_of, look_up, new_seed, read_lineages
 from lucos.volumes.renaming import moved
 
 

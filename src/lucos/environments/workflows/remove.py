@@ -18,7 +18,7 @@ from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import find_ve, ve_of
 from lucos.environments.publishing.ports import unpublish
 from lucos.environments.records.checkpoints import CHECKPOINTS
-from lucos.environments.records.disk_claims import DISKS, has_disks, let_go
+from lucos.environments.records.disk_claims import has_disks, let_go
 from lucos.environments.records.locks import COPY_S
 from lucos.environments.records.spans import SPANS
 from lucos.environments.records.undo_log import park_checkpoints, undo_key_of
@@ -31,7 +31,7 @@ from lucos.model.events import EventKind
 from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.volumes.lineage import Lineage, Why, display_name
-from lucos.volumes.records import AT_ONCE, change, change_image, finish_tasks, look_up, read_named
+from lucos.volumes.records import AT_ONCE, DISKS, change, change_image, finish_tasks, look_up, read_named
 from lucos.volumes.seals import park_seals, promote_replica
 from lucos.volumes.transfers import StillCopying, held_disks, notify, wait_stored
 

@@ -38,7 +38,7 @@ from lucos.environments.records.checkpoints import (
     seals_of,
     write,
 )
-from lucos.environments.records.disk_claims import DiskRecord, claim, has_disks, let_go, read_disks
+from lucos.environments.records.disk_claims import claim, has_disks, let_go, read_disks
 from lucos.environments.records.partial_checkpoints import for_present_vms, joined_since, left_since
 from lucos.environments.records.spans import check_rollback
 from lucos.environments.records.undo_log import Undo, note_undo, undo_key_of
@@ -85,7 +85,7 @@ from lucos.registry.releases import all_upgraded
 from lucos.resources import ownership
 from lucos.volumes.lineage import Lineage, Volume, Why, display_name
 from lucos.volumes.moves import DiskChanged, copy_seal
-from lucos.volumes.records import AT_ONCE, change, finish_tasks, read_named, with_replicas
+from lucos.volumes.records import AT_ONCE, DiskRecord, change, finish_tasks, read_named, with_replicas
 from lucos.volumes.reverts import recover_seal, refuse_damaged, revert_in_place, wait_reverted
 from lucos.volumes.seals import is_abandoned, local_seals, promote_replica, stale_holder
 from lucos.volumes.transfers import held_disks, notify

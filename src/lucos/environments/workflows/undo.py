@@ -22,7 +22,7 @@ from lucos.environments.name_lookup import find_ve, ve_of
 from lucos.environments.ownership import owned_as
 from lucos.environments.placement import with_rules
 from lucos.environments.protection import check_unprotected
-from lucos.environments.records.disk_claims import DiskRecord, DiskTaken, let_go, read_disks
+from lucos.environments.records.disk_claims import DiskTaken, let_go, read_disks
 from lucos.environments.records.spans import check_rollback
 from lucos.environments.records.undo_log import Undo, drop_undo, read_undos, unpark_checkpoints
 from lucos.environments.records.ves import amend, create, overwrite
@@ -38,7 +38,7 @@ from lucos.model.events import EventKind
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.layout import with_disks
 from lucos.volumes.lineage import Volume, Why, display_name
-from lucos.volumes.records import read_named
+from lucos.volumes.records import DiskRecord, read_named
 
 _BY_HAND = "luc trash ls lists its disks, and luc trash restore disk brings one back"
 

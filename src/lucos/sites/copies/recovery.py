@@ -33,7 +33,6 @@ from lucos.control.table import run_step
 from lucos.environments.backups import contents
 from lucos.environments.backups.contents import IMAGE
 from lucos.environments.backups.restore import CheckNewVe, CreateVe
-from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.standbys import STANDBYS, Arrived, Standby
 from lucos.environments.records.ves import VES
 from lucos.environments.vefile.identity import restore_notes
@@ -43,6 +42,7 @@ from lucos.sites.copies.records import PROTECTED, RECOVERIES, Protected, Recover
 from lucos.sites.copies.steps import step_operation
 from lucos.sites.liveness import answers
 from lucos.storage.copies.jobs import Publish
+from lucos.volumes.records import DISKS
 
 
 class Prepared(NamedTuple):

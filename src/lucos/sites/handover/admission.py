@@ -29,7 +29,6 @@ from lucos.environments.durability import has_kept_disks, volumes_of
 from lucos.environments.messages import MigrateToSite, Surveyed
 from lucos.environments.name_lookup import host_of, instances_of, known_vms, resolve_ve, unknown, ve_of
 from lucos.environments.near.relocation import BUSY_MAX
-from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.moves import MOVES
 from lucos.environments.records.spans import SPANS, Span, check_movable, described, shared_with
 from lucos.environments.records.ves import VES
@@ -46,7 +45,7 @@ from lucos.sites.handover import safeguards
 from lucos.sites.handover.messages import CHECK, Accepted, Offer
 from lucos.sites.handover.protocol import unfinished
 from lucos.volumes.generation_ids import generation_id_of
-from lucos.volumes.records import VOLUMES
+from lucos.volumes.records import DISKS, VOLUMES
 
 HOSTS_TRIED_MAX = 3
 _MOVABLE = VeState.RUNNING, VeState.PAUSED, VeState.STOPPED

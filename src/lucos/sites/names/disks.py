@@ -7,10 +7,9 @@ from contextlib import suppress
 from lucos.api.requests import AttachDisk, CreateDisk, DeleteDisk
 from lucos.common.errors import InputError, LucError, Refused
 from lucos.control.context import Context
-from lucos.environments.records.disk_claims import DISKS
 from lucos.model import Outcome
 from lucos.sites.spans.coordinator import ask
-from lucos.volumes.records import VOLUMES
+from lucos.volumes.records import DISKS, VOLUMES
 
 
 def apart(request: AttachDisk, disk_site: str, vm_site: str) -> Refused:

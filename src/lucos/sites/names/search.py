@@ -18,7 +18,6 @@ from lucos.environments.context import ACTION_TIMEOUT_S
 from lucos.environments.messages import ENVIRONMENTS
 from lucos.environments.name_lookup import ve_of
 from lucos.environments.records.checkpoints import CHECKPOINTS
-from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.spans import SPANS, Span
 from lucos.environments.records.undo_log import UNDO
 from lucos.environments.records.ves import VES
@@ -29,6 +28,7 @@ from lucos.sites.copies.records import PROTECTED
 from lucos.sites.exchange import CALLS_MAX
 from lucos.sites.names.subjects import Kind, Subject
 from lucos.sites.networks.hooks import spans_changed
+from lucos.volumes.records import DISKS
 
 FIND = "names.find"
 ANSWER_S = 3.0

@@ -17,7 +17,6 @@ from lucos.environments.accounts import ACCOUNTS, Account, stem_of
 from lucos.environments.addresses.ve_networks import LAST_NUMBER
 from lucos.environments.publishing.ports import NUMBERS, PUBLISHED, Published
 from lucos.environments.records.checkpoints import CHECKPOINTS
-from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.undo_log import PARKED, UNDO
 from lucos.environments.records.ves import VES
 from lucos.images.blobs.catalogue import unpack_name
@@ -33,7 +32,7 @@ from lucos.registry.table import OnSplit, Owner, Table, Tables
 from lucos.sites.split.record import Split
 from lucos.sites.split.records import Records, image_records, values_in
 from lucos.volumes.lineage import Lineage
-from lucos.volumes.records import VOLUMES
+from lucos.volumes.records import DISKS, VOLUMES
 
 T = TypeVar("T")
 

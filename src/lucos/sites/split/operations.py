@@ -29,7 +29,6 @@ from lucos.control.table import operation
 from lucos.environments.accounts import ACCOUNTS
 from lucos.environments.messages import Surveyed
 from lucos.environments.name_lookup import unknown
-from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.ves import VES
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.networks.encryption import RELAY_TAG
@@ -39,6 +38,7 @@ from lucos.sites.split.fates import Side
 from lucos.sites.split.plan import Plan
 from lucos.sites.split.record import SPLIT, Phase, Place, Split, reports_of, waiting_for
 from lucos.sites.split.records import Records, image_records, snapshot_of, values_in
+from lucos.volumes.records import DISKS
 
 
 @operation(requests.PlanSplit, needs=Permission.GOVERN, reads=True, local=True)

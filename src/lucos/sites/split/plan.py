@@ -14,7 +14,6 @@ from lucos.control.roster import NAMES
 from lucos.environments.accounts import stem_of
 from lucos.environments.publishing.floating_ips import ADDRESSES
 from lucos.environments.publishing.ports import PUBLISHED, Published
-from lucos.environments.records.disk_claims import DISKS
 from lucos.environments.records.moves import MOVES
 from lucos.environments.records.ves import VES
 from lucos.model import VirtualEnvironment
@@ -29,7 +28,7 @@ from lucos.sites.split.fates import all_specs, name_of, table_of
 from lucos.sites.split.record import Phase, Split
 from lucos.sites.split.records import Records, image_records, values_in
 from lucos.volumes.lineage import display_name
-from lucos.volumes.records import VOLUMES
+from lucos.volumes.records import DISKS, VOLUMES
 
 COMMANDS_MAX = 20
 Placements = Iterable[tuple[str, str]]

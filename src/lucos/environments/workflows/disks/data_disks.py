@@ -36,8 +36,6 @@ from lucos.environments.ownership import check_own
 from lucos.environments.protection import check_unprotected
 from lucos.environments.records.checkpoints import leave_out
 from lucos.environments.records.disk_claims import (
-    DISKS,
-    DiskRecord,
     check_growth,
     claim_one,
     create,
@@ -66,7 +64,7 @@ from lucos.resources.host.orders import SILENCE_S
 from lucos.resources.messages import Executed
 from lucos.volumes.lineage import Lineage, Why
 from lucos.volumes.moves import secure
-from lucos.volumes.records import change, finish_tasks, read_lineage, read_named
+from lucos.volumes.records import DISKS, DiskRecord, change, finish_tasks, read_lineage, read_named
 from lucos.volumes.records import look_up as look_up_images
 from lucos.volumes.reverts import refuse_damaged, revert_in_place
 from lucos.volumes.safety import store_hint

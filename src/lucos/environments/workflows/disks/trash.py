@@ -19,7 +19,7 @@ from lucos.environments.messages import ManageAside, ManageVms, SwitchVe
 from lucos.environments.name_lookup import find_ve, locations, unknown, ve_of
 from lucos.environments.protection import check_unprotected
 from lucos.environments.records import checkpoints
-from lucos.environments.records.disk_claims import DISKS, create, mark_busy, read_disks, undone
+from lucos.environments.records.disk_claims import create, mark_busy, read_disks, undone
 from lucos.environments.records.undo_log import Undo, drop_undo, read_undos
 from lucos.environments.workflows.disks.boot_swap import return_boot_disk
 from lucos.environments.workflows.disks.sealing import rescue_seals, revertible, upload_before_trash
@@ -39,6 +39,7 @@ from lucos.volumes.lineage import Lineage, Volume, Why, display_name
 from lucos.volumes.moves import secure
 from lucos.volumes.records import (
     AT_ONCE,
+    DISKS,
     change,
     change_image,
     finish_tasks,
