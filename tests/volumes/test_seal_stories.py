@@ -504,6 +504,26 @@ def test_the_checkpoint_of_an_unreplicated_vm_survives_its_host_without_the_stor
     story.end()
 
 
+@pytest.mark.parametrize("volume", [VM, "d+disk"])
+@pytest.mark.parametrize("killed", [False, True])
+def test_a_command_that_reads_a_seal_takes_no_disk_from_a_frozen_vm(volume: str, killed: bool) -> None:
+    """A paused VM does not fail over, so it continues when its host is back."""
+    story = Sealed()
+    store = requests.Store(story.checkpoints()[0].disks[volume])
+    story.do(requests.Pause("a"))
+    story.luc.cut([story.home])
+    story.pass_time(30.0)
+    if killed:
+        story.type("kill", requests.Kill("a"), host=story.third)
+        assert story.type("store", store, host=story.third).ok
+        return
+    assert f"luc kill {VM}" in story.type("store", store, host=story.third).error
+    story.luc.heal()
+    story.pass_time(30.0)
+    story.do(requests.Resume("a"))
+    assert story.fleet.running()[VM] == [story.home]
+
+
 def test_a_command_that_reads_a_seal_does_not_roll_its_lost_disk_back() -> None:
     story = Sealed("", "")
     story.lose(story.home)

@@ -22,15 +22,17 @@ from lucos.common.backoff import Backoff
 from lucos.common.errors import LucError, OperationFailed, Refused, Unreachable
 from lucos.common.plain import listed
 from lucos.model.lifecycle import VolumeState
+from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import EMPTY_SEAL_VERSION, may_be_seal, may_be_volume, seal_image, seal_of
 from lucos.registry.releases import all_upgraded
 from lucos.resources.messages import VOLUME_MANAGER
-from lucos.resources.ownership import HOSTS
+from lucos.resources.ownership import HOSTS, VMS, free
 from lucos.volumes.lineage import Lineage, Seal, Volume, display_name
 from lucos.volumes.messages import ANSWER_S, CheckVolumes, VolumesChecked
 from lucos.volumes.outages import UploadWatch
 from lucos.volumes.records import (
     AT_ONCE,
+    DISKS,
     STORE_S,
     ask_to_report,
     change,
@@ -180,8 +182,10 @@ async def _store(
         local = await watch.read(partial(local_seals, calls, [lineage]))
         if not (left := tuple(seal for seal in wanted if seal in local)):
             return {}
-        if searched == lineage and not await promote_replica(calls, lineage, silent | failed):
-            return {seal: _unavailable(lineage, seal, silent) for seal in left}
+        if searched == lineage:
+            vm = await _resuming_vm(calls, lineage, silent)
+            if vm or not await promote_replica(calls, lineage, silent | failed):
+                return {seal: _unavailable(lineage, seal, silent, vm) for seal in left}
         await calls.pause(pause_s)
         pause_s = _POLLS.after(pause_s)
         question = partial(CheckVolumes, names=(name,), seals=left)
@@ -201,6 +205,20 @@ async def _store(
         lineage = await watch.read(partial(read_lineage, calls, name))
 
 
+async def _resuming_vm(calls: Calls, lineage: Lineage, silent: Collection[str]) -> str:
+    """The VM that continues with this volume when a silent host returns, or "". A promotion would end it."""
+    volume, vm = lineage.current, lineage.name
+    if not (volume and volume.replicated and volume.state is VolumeState.OPEN):
+        return ""
+    if volume.asleep or any(not lineage.seals[seal].pending for seal in volume.sleep_seals):
+        return ""  # it resumes from its checkpoint on any host
+    if vm.endswith(OF_DISK):
+        disk = await DISKS.get(calls, vm.removesuffix(OF_DISK))
+        vm = disk.vm if disk else ""
+    claim = await VMS.get(calls, vm) if vm else None
+    return vm if claim and {*claim.nodes}.intersection(volume.hosts, silent) - {*claim.fenced} else ""
+
+
 def _has_lost_its_pool(lineage: Lineage, host: str, disks: Iterable[LocalDisk]) -> bool:
     """Whether the current disk is unavailable. Raises `Refused` while its VM prevents a promotion."""
     lost = [it for it in disks if it.unavailable and lineage.of_disk(it.disk, host) is lineage.current]
@@ -216,7 +234,7 @@ def _hosts(lineage: Lineage) -> set[str]:
     return of_seals.union(*(volume.hosts for volume in lineage.volumes))
 
 
-def _unavailable(lineage: Lineage, seal: str, silent: Collection[str]) -> str:
+def _unavailable(lineage: Lineage, seal: str, silent: Collection[str], frozen_vm: str) -> str:
     if (volume := lineage.current) and volume.has_stale_copy(seal):
         if volume.state is VolumeState.OPEN:
             return f"{display_name(lineage.name)} may be in use on {volume.hosts[-1]}, which does not answer"
@@ -225,7 +243,9 @@ def _unavailable(lineage: Lineage, seal: str, silent: Collection[str]) -> str:
             "which needs luc checkpoint restore or luc start --from-store"
         )
     if hosts := [host for host in lineage.seals[seal].hosts if host in silent]:
-        return f"the checkpoint of {display_name(lineage.name)} is on {listed(hosts)}, which does not answer"
+        why = f"the checkpoint of {display_name(lineage.name)} is on {listed(hosts)}, which does not answer"
+        cure = f"; its replica is usable after a failover, or after luc kill {frozen_vm}"
+        return why + cure if frozen_vm else why
     return f"no reachable host or drive has the checkpoint of {display_name(lineage.name)}"
 
 
@@ -260,6 +280,8 @@ async def promote_replica(
         return False
     if not await is_abandoned(calls, volume, silent):
         return False
+    if vm := await _resuming_vm(calls, lineage, silent):
+        await free(calls, vm)  # or it would thaw on a disk that takes no writes
 
     def reserve(now: Lineage) -> Lineage:
         if now.current != volume or now.busy:
@@ -304,7 +326,7 @@ async def refuse_open_promotion(calls: Calls, lineage: Lineage, error: LucError)
 
 
 async def is_frozen(calls: Calls, volume: Volume, hosts: Iterable[str]) -> bool:
-    """Whether the volume's VM is known to be fenced on these hosts."""
+    """Whether the volume's VM is frozen on these hosts. Only its ownership record keeps it from thawing."""
     if not (volume.state is VolumeState.OPEN and volume.leased):
         return False
     for host in hosts:
