@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -45,6 +46,8 @@ TRIES = 3
 CONDITION_S = 120.0
 """How long a host may take to report a condition, to act on it, or to report its end."""
 LONG_S = 400.0
+EVENTS_MAX = 200
+"""How many events a failure prints, as the hosts' logs go with the lab."""
 
 _VE = """
 [ve]
@@ -57,7 +60,7 @@ count = {count}
 workload = "tick+blocks"
 
 [[disk]]
-name = "{name}-data"
+name = "{name}-data-{run:x}"
 vm = "vm1"
 size_gib = 1
 
@@ -129,7 +132,9 @@ class Campaign:
         self._checkpoints: list[str] = []
         self._read: set[bytes] = set()
         self._ground = ground or LabTestbed(name, say)
-        self.ves = [parse_ve(_VE.format(name=ve, count=count)) for ve, count in (("shop", 3), ("blog", 2))]
+        # The store keeps the data disks of an aborted campaign, whose last writes went with its hosts.
+        described = partial(_VE.format, run=int(time.time()))
+        self.ves = [parse_ve(described(name=ve, count=count)) for ve, count in (("shop", 3), ("blog", 2))]
         self.vms = [vm.id for ve in self.ves for vm in ve.vms]
         self._volumes = volumes_of(vm for ve in self.ves for vm in ve.vms)
         consoles = {host: self._ground.state_dir(host) / "console" for host in self._ground.hosts}
@@ -302,6 +307,9 @@ class Campaign:
             lost, broken = self._wrong()
             if not (wrong := lost + broken):
                 return
+        for event in [it for it in self._new_events() if not it.kind.startswith("member.")][-EVENTS_MAX:]:
+            at_s = event.time_s - self._began_s
+            self._say(f"{at_s:7.1f} s  {event.node}  {event.kind}  {event.subject}: {event.text}")
         self.report.constraints_broken += [f"{text} after {after}" for text in broken]
         self.report.lost += [f"{text} after {after}" for text in lost]
         raise OperationFailed(f"{wrong[0]} {CALM_S:g} s after {after}")
