@@ -524,6 +524,34 @@ def test_a_command_that_reads_a_seal_takes_no_disk_from_a_frozen_vm(volume: str,
     assert story.fleet.running()[VM] == [story.home]
 
 
+def test_a_suspended_vm_resumes_after_its_host_has_lost_its_disk_to_a_reader() -> None:
+    story = Sealed()
+    story.do(requests.Suspend("a"))
+    store = requests.Store(story.checkpoints()[-1].disks[VM])
+    story.pass_time(10.0)
+    story.luc.cut([story.home])
+    story.pass_time(30.0)
+    story.do(store, host=story.third)
+    story.luc.heal()
+    story.pass_time(60.0)
+    assert [ve.state for ve in story.do(requests.Ves())] == ["sleeping"]
+    story.do(requests.Resume("a"))
+    assert VM in story.fleet.running()
+
+
+@pytest.mark.parametrize("has_replica", [False, True])
+def test_only_a_restore_that_begins_ends_a_frozen_vm(has_replica: bool) -> None:
+    story = Sealed()
+    story.do(requests.Pause("a"))
+    story.luc.cut([story.home] if has_replica else [story.home, story.replica])
+    story.pass_time(30.0)
+    answer = story.type("restore", requests.Restore("a", 1), (VM, "d+disk"), story.third)
+    assert answer.ok is has_replica, answer.error
+    story.luc.heal()
+    story.pass_time(30.0)
+    assert (VM in story.fleet.host(story.home).domains) is not has_replica
+
+
 def test_a_command_that_reads_a_seal_does_not_roll_its_lost_disk_back() -> None:
     story = Sealed("", "")
     story.lose(story.home)

@@ -145,6 +145,12 @@ class CheckClaim(Message, frozen=True):
     vm: str
 
 
+class EndVm(Message, frozen=True):
+    """From the volume manager: kill a VM whose disk is in the trash."""
+
+    vm: str
+
+
 class CheckBoots(Message, frozen=True):
     """The sender waits for these guests, which the host reports as `booting`."""
 

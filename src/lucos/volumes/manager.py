@@ -44,12 +44,12 @@ from lucos.model.lifecycle import VolumeState
 from lucos.model.vm.redundancy import is_temporary
 from lucos.model.vm.volume import LEGACY_SEALS_MAX, token_of
 from lucos.registry.releases import all_sites_upgraded, all_upgraded
-from lucos.resources.leases import end_here
 from lucos.resources.messages import (
     ENVIRONMENTS,
     HOST,
     VOLUME_MANAGER,
     DriveMeasured,
+    EndVm,
     PrepareVolumes,
     Purpose,
     VolumesChanged,
@@ -653,7 +653,7 @@ class VolumeManager(Actor):
                     disk.vm,
                     f"{display_name(name)} was moved to the trash meanwhile: the VM stops here",
                 )
-                end_here(self.world, self._calls, disk.vm)
+                self.world.send(HOST, EndVm(disk.vm))
                 self._due.add(name)
             case Duty.CLOSE:
                 await self._order(partial(CloseDisk, disk=disk.disk))

@@ -26,7 +26,7 @@ from lucos.model.vm.data_disk import OF_DISK
 from lucos.model.vm.volume import EMPTY_SEAL_VERSION, may_be_seal, may_be_volume, seal_image, seal_of
 from lucos.registry.releases import all_upgraded
 from lucos.resources.messages import VOLUME_MANAGER
-from lucos.resources.ownership import HOSTS, VMS, free
+from lucos.resources.ownership import HOSTS, VMS
 from lucos.volumes.lineage import Lineage, Seal, Volume, display_name
 from lucos.volumes.messages import ANSWER_S, CheckVolumes, VolumesChecked
 from lucos.volumes.outages import UploadWatch
@@ -280,8 +280,6 @@ async def promote_replica(
         return False
     if not await is_abandoned(calls, volume, silent):
         return False
-    if vm := await _resuming_vm(calls, lineage, silent):
-        await free(calls, vm)  # or it would thaw on a disk that takes no writes
 
     def reserve(now: Lineage) -> Lineage:
         if now.current != volume or now.busy:

@@ -84,6 +84,7 @@ from lucos.resources.messages import (
     CheckBoots,
     CheckClaim,
     DriveMeasured,
+    EndVm,
     Execute,
     Executed,
     Granted,
@@ -249,6 +250,8 @@ class Host(Actor):
                 self._terms.take(message)
                 if self._settings.notices:
                     self._ticks.after()
+            case EndVm(vm=vm):
+                self._heartbeats.end(vm)
             case CheckClaim(vm=vm):
                 self._leases.check(vm)
             case AskTurn(call_id=call_id):

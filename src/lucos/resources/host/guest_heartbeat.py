@@ -82,7 +82,7 @@ class Heartbeats:
         self._inventory = inventory
         self._flights = flights
         self._guests: dict[str, _Guest] = {}
-        self._hung: set[str] = set()  # VMs being killed for missed pings
+        self._ending: set[str] = set()  # VMs that this host is killing
 
     def note(self, vm: str) -> str:
         """Why a VM that should have a heartbeat has none, or ""."""
@@ -96,24 +96,29 @@ class Heartbeats:
                 self._world.after(max(sample.spec.heartbeat_s, BEAT_MIN_S), Pulse(sample.spec.id))
 
     def fail(self, vm: str, why: str) -> None:
-        """Kill a VM that cannot continue here. Like a hung VM, it counts as crashed."""
+        """Kill a VM that cannot continue here, unless it migrates."""
         if (sample := self._inventory.get(vm)) and not (sample.migrating or sample.incoming):
-            if vm not in self._hung:
+            if vm not in self._ending:
                 self._world.emit(EventKind.VM_CRASHED, vm, why)
-            self._hung.add(vm)
-            end_here(self._world, self._calls, vm)
+            self.end(vm)
+
+    def end(self, vm: str) -> None:
+        """Kill a VM. It counts as crashed, as the reconciler takes any other end for a guest's power-off."""
+        if self._inventory.get(vm):
+            self._ending.add(vm)
+        end_here(self._world, self._calls, vm)
 
     def changed(self, vm: str, change: str) -> str:
-        """Reset a guest that paused, ended or rebooted. Returns "crashed" if it was killed as hung."""
+        """Reset a guest that paused, ended or rebooted. Returns "crashed" if `end` killed it."""
         if change in ("paused", "resumed") and vm in self._guests:
             self._guests[vm].reset()
         if change not in ("left", "stopped", "crashed", "rebooted"):
             return ""
         if vm in self._guests:
             self._guests[vm] = _Guest(self._world.now_s())
-        if vm not in self._hung:
+        if vm not in self._ending:
             return ""
-        self._hung.discard(vm)
+        self._ending.discard(vm)
         return "crashed"
 
     def forward(self, ping: Ping, sender: str) -> None:
@@ -159,10 +164,9 @@ class Heartbeats:
         else:  # the guest has closed the port, which one that hangs cannot do
             guest.armed = False
         if guest.hangs(spec):
-            self._hung.add(vm)
             text = f"gave no sign of life for {now_s - guest.heard_s:.0f} s, and is ended"
             self._world.emit(EventKind.VM_HUNG, vm, text)
-            end_here(self._world, self._calls, vm)
+            self.end(vm)
             guest.reset()
         elif now_s >= guest.heard_s + NOTICE_S:
             note = (
