@@ -9,8 +9,11 @@ from typing import Protocol
 from lucos.api.client import Client
 from lucos.simulator.campaign import Kind
 
-DISK_MIB = 512
-"""Each host's space for the disks of its VMs. It is small, so that a fault can fill it."""
+DISK_MIB = 1024
+"""Each host's space for the disks of its VMs. It is small, so that a fault can fill it.
+
+Without that fault, checkpoints, saved memory and the trash take about 500 MiB after 60 faults.
+"""
 DRIVE, GUESTS = "/var/lib/luc/drive", "/var/lib/luc/guests"
 ON_DRIVE = "for each in guests replicas; do mkdir drive/$each; ln -s drive/$each $each; done"
 """Run in /var/lib/luc. A replica becomes a disk by a rename, so both folders must be on one file system."""
