@@ -143,6 +143,25 @@ def test_a_changed_password_is_tried_twice_at_most(emulator, agent, call, monkey
     assert not call(requests.CheckBmc("h2")).error
 
 
+@only_redfish
+def test_two_simultaneous_logins_leave_no_second_try(emulator, agent, call, monkeypatch):
+    call(setting(emulator))
+    emulator.start("changed")
+
+    async def log_in_twice():
+        read_by_both = await switches.bmc_of(agent, "h2")
+        for _ in range(2):
+            with pytest.raises(LoginRejected):
+                await switches.log_in(agent, read_by_both, "is_on", ["h1"])
+
+    agent._in_loop(log_in_twice())
+    later_s = switches.unix_s() + 2 * SECOND_TRY_S
+    monkeypatch.setattr(switches, "unix_s", lambda: later_s)
+    with pytest.raises(LoginRejected):
+        agent._in_loop(switches.BmcSwitches(agent).is_on("h2"))
+    assert emulator.rejections() == 2
+
+
 _WAKE = """
 import socket, sys, msgspec
 from lucos.power.bmc import records

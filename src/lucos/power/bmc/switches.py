@@ -87,18 +87,21 @@ async def _ask_one(agent: AgentContext, host: str, question: UseBmc) -> bytes:
 
 async def log_in(agent: AgentContext, bmc: Bmc, action: Action, hosts: Sequence[str]) -> Any:
     """Ask `hosts`, and record whether the BMC accepts the password."""
+    accepted = replace(bmc, rejections=0, rejected_s=0.0)
 
-    async def record(rejections: int) -> None:
-        after = replace(bmc, rejections=rejections, rejected_s=unix_s() if rejections else 0.0)
-        await BMCS.update(agent, bmc.node, lambda stored: after if stored == bmc else stored)
+    def counted(stored: Bmc | None) -> Bmc | None:
+        """Another host may have logged in at the same time."""
+        if stored and replace(stored, rejections=0, rejected_s=0.0) == accepted:
+            return replace(stored, rejections=stored.rejections + 1, rejected_s=unix_s())
+        return stored
 
     try:
         result = await ask(agent, hosts, bmc, action)
     except LoginRejected:
-        await record(bmc.rejections + 1)
+        await BMCS.update(agent, bmc.node, counted)
         raise
     if bmc.rejections:
-        await record(0)
+        await BMCS.update(agent, bmc.node, lambda stored: accepted if stored == bmc else stored)
     return result
 
 
