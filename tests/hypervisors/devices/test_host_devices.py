@@ -324,6 +324,21 @@ def test_virtual_functions_are_created_all_or_none_and_again_after_a_reboot(host
     assert host.start() == ["01:10.0"]
 
 
+def test_removed_virtual_functions_go_although_their_driver_makes_nics(host, monkeypatch):
+    nic = host.pci("01:00.0", NIC, 1, sriov_totalvfs=8, driver=Path("i40e"))
+    host.add(NIC, vfs=1)
+    put(nic, virtfn0=(function := host.pci("01:10.0", NIC, 1, group=9, physfn=nic)))
+
+    def probe(_device):
+        put(function / "net/eth0", flags="0x1003")
+        put(host.sys / "class/net", eth0=function / "net/eth0")
+
+    monkeypatch.setattr(assignment.binding, "reattach", probe)
+    host.devices.remove(dict, RemoveDevices("x"))
+    assert (function / "net").exists()
+    assert (nic / "sriov_numvfs").read_text() == "0"
+
+
 def test_a_missing_iommu_is_an_error_only_with_a_class(host):
     gpu = host.pci("01:00.0", GPU, 1)
     host.add(GPU)

@@ -193,14 +193,14 @@ class HostDevices:
             survey = self._survey(holders)
             removed = survey.removals(request)
             if removed and not dry_run:
+                # Decide first: a returned virtual function gets a NIC, which may look used.
+                parents = (it for member, it in survey.present.items() if member in removed and member.vfs)
+                unused = [it for it in parents if not any(map(survey.obstacle, it.virtual_functions()))]
                 for device in (device for member, device in survey.units() if member in removed):
                     binding.reattach(device)
                     self._failures.pop(device.address, None)
-                for device in (
-                    it for member, it in survey.present.items() if member in removed and member.vfs
-                ):
-                    if not any(map(survey.obstacle, device.virtual_functions())):
-                        binding.set_vfs(device, 0)
+                for device in unused:
+                    binding.set_vfs(device, 0)
                 classes.save(self._state_dir, [it for it in survey.members if it not in removed])
                 self.counts = self._survey(holders).counts()
             return [it.row() for it in removed]
