@@ -159,6 +159,12 @@ class Host:
     def free_bytes(self) -> int:
         return min(drive.free_bytes for drive in self.drives)
 
+    @property
+    def records_bytes(self) -> int:
+        """The space of the store's records, such as names and version headers. Each takes one page."""
+        folders = (it for it in self.settings.offered.glob("[!.]*") if it.name not in ("packs", "chunks"))
+        return mmap.PAGESIZE * sum(len(files) for it in folders for *_, files in os.walk(it))
+
     def kill(self) -> None:
         if not self.pid:
             return

@@ -41,10 +41,11 @@ from support.storage.forks import in_process
 
 STEPS, HOSTS_MAX, VOLUMES_MAX = 20, 4, 3
 BLOCK, CHUNK, CHUNKS = 4 * KIB, 64 * KIB, 8
-HEADROOM_BYTES, BURST_BYTES = 640 * KIB, 256 * KIB
+HEADROOM_BYTES, BURST_BYTES, RECORDS_BYTES = 640 * KIB, 256 * KIB, 256 * KIB
 """If a drive has that headroom before background work, a guest can write such a burst after it.
 
 The difference is for the store's records and index, which may use the reserve for guests.
+A new host copies all records. What they take beyond `RECORDS_BYTES` shortens the burst.
 """
 MINUTE_S = 60.0
 
@@ -231,12 +232,13 @@ class StorageHistory:
 
     @contextmanager
     def _background(self) -> Iterator[None]:
-        roomy = [host for host in self.hosts if host.drive.free_bytes >= HEADROOM_BYTES]
+        roomy = {host: host.records_bytes for host in self.hosts if host.drive.free_bytes >= HEADROOM_BYTES}
         yield
         self.cluster.tick()
         for host in (host for host in roomy if host in self.hosts and host.drive.filled):
             self.counts["guest writes on a tight drive after background work"] += 1
-            failed = host.write_and_discard(host.name, BURST_BYTES)
+            excess_bytes = max(host.records_bytes - roomy[host] - RECORDS_BYTES, 0)
+            failed = host.write_and_discard(host.name, max(BURST_BYTES - excess_bytes, BLOCK))
             assert not failed, f"background work made a write fail on {host}: {os.strerror(failed)}"
 
     def _check_backup(self, backup: Backup) -> None:
