@@ -17,6 +17,7 @@ from threading import Event
 import pytest
 from live_luc import LiveLuc, figure
 
+from lucos.common.errors import Unreachable
 from lucos.hypervisors.common.guest.channels import ask_guest
 from lucos.lab import cgroups
 from lucos.lab.processes import PATIENCE_S, wait_until
@@ -151,12 +152,21 @@ def test_all_vms_of_a_ve_are_kept_at_one_instant(luc: LiveLuc, tmp_path: Path) -
     """Each number is written by one guest and then by another, while all are kept."""
     first, second = "live.a1", "live.b2"
     over = Event()
+    places = {vm: (luc.where()[vm], luc.guest_port(vm)) for vm in (first, second)}
+
+    def write(vm: str, number: int) -> None:
+        host, port = places[vm]
+        try:
+            asyncio.run(ask_guest(port, vm, f"write number {number}", timeout_s=PATIENCE_S))
+        except Unreachable:  # this load can make the scheduler migrate the VM
+            wait_until(lambda: luc.where()[vm] != host, PATIENCE_S, f"{vm} answering, or leaving {host}")
+            places[vm] = luc.where()[vm], luc.guest_port(vm)
+            write(vm, number)
 
     def count_up() -> None:
-        ports = [luc.guest_port(vm) for vm in (first, second)]
         for number in count(1):
-            for vm, port in zip((first, second), ports, strict=True):
-                asyncio.run(ask_guest(port, vm, f"write number {number}", timeout_s=PATIENCE_S))
+            for vm in (first, second):
+                write(vm, number)
             if over.is_set():
                 return
 
