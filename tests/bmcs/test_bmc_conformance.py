@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 from contextlib import closing
@@ -14,7 +15,7 @@ from lucos.api import requests
 from lucos.api.client import Client
 from lucos.common.errors import Refused, UnknownObject, Unreachable
 from lucos.power.bmc import drivers, ipmi, redfish, switches
-from lucos.power.bmc.records import SECOND_TRY_S, Bmc, LoginRejected
+from lucos.power.bmc.records import BMCS, SECOND_TRY_S, Bmc, LoginRejected
 from lucos.resources.schedulers.strategies import SchedulerSettings
 from support.bmcs.emulators import PASSWORD, USER, Emulator
 from support.ports import free_port
@@ -141,6 +142,31 @@ def test_a_changed_password_is_tried_twice_at_most(emulator, agent, call, monkey
     assert call(requests.Bmcs())[0].error
     emulator.start()
     assert not call(requests.CheckBmc("h2")).error
+
+
+@only_redfish
+def test_hosts_that_wake_one_host_at_once_try_a_changed_password_once(emulator, agent, call):
+    call(setting(emulator))
+    emulator.start("changed")
+
+    async def wake():
+        wakes = (switches.BmcSwitches(agent).is_on("h2") for _ in range(3))
+        assert [*map(type, await asyncio.gather(*wakes, return_exceptions=True))] == [LoginRejected] * 3
+
+    agent._in_loop(wake())
+    assert emulator.rejections() == 1
+
+
+@only_redfish
+def test_a_host_that_dies_during_its_login_blocks_no_other(emulator, agent, call, monkeypatch):
+    call(setting(emulator))
+    monkeypatch.setattr(switches, "TURN_S", 0.1)
+
+    async def wake():
+        assert (await BMCS.lease("h3", 3600.0, "h2").acquire(agent)).ok
+        assert await switches.BmcSwitches(agent).is_on("h2")
+
+    agent._in_loop(wake())
 
 
 @only_redfish

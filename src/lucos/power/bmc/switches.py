@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -12,6 +13,7 @@ from msgspec.structs import replace
 from lucos.cluster.etcd.state_file import known_voters
 from lucos.common.clock import unix_s
 from lucos.common.errors import UnknownObject, Unreachable
+from lucos.common.retries import Attempts
 from lucos.control.agent import AgentContext
 from lucos.control.queries.trackers import member_of
 from lucos.control.roster import NAMES
@@ -20,8 +22,11 @@ from lucos.model.host_port import at_port
 from lucos.power.bmc.drivers import REJECTED, Action, UseBmc, use_here
 from lucos.power.bmc.records import BMCS, WOL, Bmc, LoginRejected
 from lucos.power.neighbours import nearest
+from lucos.registry.renewal import renewing
 
 CALL_S = 90.0
+TURN_S, TURN_POLL_S = 15.0, 0.5
+"""How long a login waits for that of another host, which may not reach the BMC at all."""
 
 
 @dataclass(frozen=True)
@@ -32,11 +37,21 @@ class BmcSwitches:
         return {bmc.node: bmc.fingerprint for bmc in await BMCS.values(self.agent)}
 
     async def is_on(self, host: str) -> bool | None:
-        on: bool | None = await _use(self.agent, await bmc_of(self.agent, host), "is_on")
+        on: bool | None = await self._use_in_turn(host, "is_on")
         return on
 
     async def switch_on(self, host: str) -> None:
-        await _use(self.agent, await bmc_of(self.agent, host), "switch_on")
+        await self._use_in_turn(host, "switch_on")
+
+    async def _use_in_turn(self, host: str, action: Action) -> Any:
+        """Several hosts watch a wake-up. Each must see the rejection of the one before."""
+        agent = self.agent
+        lease = BMCS.lease(f"{agent.node}/{secrets.token_hex(4)}", TURN_S, host)
+        async for _ in Attempts(TURN_POLL_S, TURN_S):
+            if (reply := await lease.acquire(agent)).ok or not reply.records:
+                break
+        async with renewing(agent, lease):
+            return await _use(agent, await bmc_of(agent, host), action)
 
 
 async def read_watts(agent: AgentContext, host: str) -> float | None:
