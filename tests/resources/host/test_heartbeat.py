@@ -12,6 +12,7 @@ from lucos.actors.ports import AGENT_PORT, MINI_PORT, Perform, Pinged, VmSample
 from lucos.hypervisors.libvirt.xml import domain
 from lucos.model import VmSpec, VmState
 from lucos.resources.host.guest_heartbeat import AGENT_SILENCE_MIN_S, BUSY, NO_AGENT, SILENT, Heartbeats
+from lucos.resources.host.kills import Kills
 
 VM = "ve.a"
 Guest = Callable[[float], Pinged | None]
@@ -35,7 +36,9 @@ class Host:
         self.events: list[str] = []
         self.ended = False
         sample = VmSample(VmSpec(VM, "ve", "debian", leased=leased, heartbeat_s=1.0), VmState.RUNNING)
-        self.heartbeats = Heartbeats(self, self, Mock(present=lambda: [sample], get=lambda _: sample), ())  # type: ignore[arg-type]
+        inventory = Mock(present=lambda: [sample], get=lambda _: sample)
+        self.kills = Kills(self, self, inventory)
+        self.heartbeats = Heartbeats(self, self, inventory, (), self.kills)
         self.heartbeats.poll()
 
     def now_s(self) -> float:
@@ -73,7 +76,7 @@ def test_a_hung_guest_is_ended_but_not_while_it_may_wait_for_its_disk(host: Host
     assert host.heartbeats.note(VM) == SILENT
     assert host.ends(silent, 60.0)
     assert host.events == ["vm.no-heartbeat", "vm.hung"]
-    assert host.heartbeats.changed(VM, "stopped") == "crashed"
+    assert host.kills.changed(VM, "stopped") == "crashed"
 
 
 @pytest.mark.parametrize(

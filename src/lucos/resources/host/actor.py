@@ -63,6 +63,7 @@ from lucos.resources.host.conditions import Conditions
 from lucos.resources.host.guest_heartbeat import Heartbeats, Pulse
 from lucos.resources.host.incidents import Risks, report_change
 from lucos.resources.host.inventory import Inventory
+from lucos.resources.host.kills import Kills
 from lucos.resources.host.memory_pressure import MemoryPressure
 from lucos.resources.host.orders import Order, Orders
 from lucos.resources.host.precedence import Precedence
@@ -170,7 +171,8 @@ class Host(Actor):
         )
         # A guest that reboots, or is saved, may be silent for long. The hypervisor excuses a held one.
         busy = ChainMap(self._flights, self._flights.reboots)
-        self._heartbeats = Heartbeats(world, self._calls, self._inventory, busy)
+        self._kills = Kills(world, self._calls, self._inventory)
+        self._heartbeats = Heartbeats(world, self._calls, self._inventory, busy, self._kills)
         self._terms = HostTerms(world, self._calls, self._inventory, kept=settings.rules)
         self._admission = Admission(
             world, self._calls, self._inventory, self._flights, self._leases, self._preparations, self._terms
@@ -228,7 +230,7 @@ class Host(Actor):
                 self._inventory.drive.measured(message, self._inventory.coming_mib())
                 self._risks.tell(message, self._inventory)
                 for vm, why in message.failing_over.items():
-                    self._heartbeats.fail(vm, f"{why}, so it restarts from its replica")
+                    self._kills.fail(vm, f"{why}, so it restarts from its replica")
             case PoolsMeasured():
                 if self._inventory.drive.pools_measured(message.pools, self._inventory.coming_by_pool()):
                     self.world.send(VOLUME_MANAGER, VolumesChanged())
@@ -251,7 +253,7 @@ class Host(Actor):
                 if self._settings.notices:
                     self._ticks.after()
             case EndVm(vm=vm):
-                self._heartbeats.end(vm)
+                self._kills.end(vm)
             case CheckClaim(vm=vm):
                 self._leases.check(vm)
             case AskTurn(call_id=call_id):
@@ -352,14 +354,15 @@ class Host(Actor):
 
     def _domain_changed(self, message: DomainChanged) -> None:
         vm = message.vm
-        silent = self._heartbeats.changed(vm, message.change)
+        self._heartbeats.changed(vm, message.change)
+        killed = self._kills.changed(vm, message.change)
         match message.change:
             case "arrived":
                 self._flights.departed.pop(vm, None)
                 self._inventory.arrived(vm, message.spec, self.world.now_s(), paused=message.paused)
             case "left" | "stopped" | "crashed" as how:
                 reported = how == "left" or (vm in self._flights and self._flights[vm].what in _ENDINGS)
-                self._leases.ended(vm, "" if reported else silent or how)
+                self._leases.ended(vm, "" if reported else killed or how)
                 self._inventory.gone(vm, self.world.now_s())
                 self._monitor.park(vm, False)
             case "rebooted" if sample := self._inventory.get(vm):

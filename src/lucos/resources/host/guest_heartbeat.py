@@ -16,7 +16,7 @@ from lucos.actors.ports import AGENT_PORT, HYPERVISOR, MINI_PORT, Ping, Pinged
 from lucos.model import VmSpec, VmState
 from lucos.model.events import EventKind
 from lucos.resources.host.inventory import Inventory
-from lucos.resources.leases import end_here
+from lucos.resources.host.kills import ENDS, Kills
 
 MISSED_MAX = 3
 BEAT_MIN_S = 0.1
@@ -76,13 +76,15 @@ class _Guest(msgspec.Struct):
 class Heartbeats:
     """Pings guests. The host actor forwards each `Pulse`. VMs in `flights` have an action in progress."""
 
-    def __init__(self, world: World, calls: Calls, inventory: Inventory, flights: Container[str]) -> None:
+    def __init__(
+        self, world: World, calls: Calls, inventory: Inventory, flights: Container[str], kills: Kills
+    ) -> None:
         self._world = world
         self._calls = calls
         self._inventory = inventory
         self._flights = flights
+        self._kills = kills
         self._guests: dict[str, _Guest] = {}
-        self._ending: set[str] = set()  # VMs that this host is killing
 
     def note(self, vm: str) -> str:
         """Why a VM that should have a heartbeat has none, or ""."""
@@ -95,31 +97,14 @@ class Heartbeats:
                 self._guests[sample.spec.id] = _Guest(self._world.now_s())
                 self._world.after(max(sample.spec.heartbeat_s, BEAT_MIN_S), Pulse(sample.spec.id))
 
-    def fail(self, vm: str, why: str) -> None:
-        """Kill a VM that cannot continue here, unless it migrates."""
-        if (sample := self._inventory.get(vm)) and not (sample.migrating or sample.incoming):
-            if vm not in self._ending:
-                self._world.emit(EventKind.VM_CRASHED, vm, why)
-            self.end(vm)
-
-    def end(self, vm: str) -> None:
-        """Kill a VM. It counts as crashed, as the reconciler takes any other end for a guest's power-off."""
-        if self._inventory.get(vm):
-            self._ending.add(vm)
-        end_here(self._world, self._calls, vm)
-
-    def changed(self, vm: str, change: str) -> str:
-        """Reset a guest that paused, ended or rebooted. Returns "crashed" if `end` killed it."""
-        if change in ("paused", "resumed") and vm in self._guests:
+    def changed(self, vm: str, change: str) -> None:
+        """Reset a guest that paused, ended or rebooted."""
+        if vm not in self._guests:
+            return
+        if change in ("paused", "resumed"):
             self._guests[vm].reset()
-        if change not in ("left", "stopped", "crashed", "rebooted"):
-            return ""
-        if vm in self._guests:
+        elif change in ENDS:
             self._guests[vm] = _Guest(self._world.now_s())
-        if vm not in self._ending:
-            return ""
-        self._ending.discard(vm)
-        return "crashed"
 
     def forward(self, ping: Ping, sender: str) -> None:
         """Ping a guest for a health check."""
@@ -166,7 +151,7 @@ class Heartbeats:
         if guest.hangs(spec):
             text = f"gave no sign of life for {now_s - guest.heard_s:.0f} s, and is ended"
             self._world.emit(EventKind.VM_HUNG, vm, text)
-            self.end(vm)
+            self._kills.end(vm)
             guest.reset()
         elif now_s >= guest.heard_s + NOTICE_S:
             note = (
