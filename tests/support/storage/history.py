@@ -231,13 +231,14 @@ class StorageHistory:
         return Mirror.open(shutil.copytree(folder.path, self.cluster.root / self._token()), blobs, QUIET)
 
     @contextmanager
-    def _background(self) -> Iterator[None]:
-        roomy = {host: host.records_bytes for host in self.hosts if host.drive.free_bytes >= HEADROOM_BYTES}
+    def _background(self, joined: Host | None = None) -> Iterator[None]:
+        roomy = [host for host in self.hosts if host.drive.free_bytes >= HEADROOM_BYTES]
+        before_bytes = joined.records_bytes if joined else 0
         yield
         self.cluster.tick()
         for host in (host for host in roomy if host in self.hosts and host.drive.filled):
             self.counts["guest writes on a tight drive after background work"] += 1
-            excess_bytes = max(host.records_bytes - roomy[host] - RECORDS_BYTES, 0)
+            excess_bytes = max(host.records_bytes - before_bytes - RECORDS_BYTES, 0) if host is joined else 0
             failed = host.write_and_discard(host.name, max(BURST_BYTES - excess_bytes, BLOCK))
             assert not failed, f"background work made a write fail on {host}: {os.strerror(failed)}"
 
@@ -576,7 +577,7 @@ class StorageHistory:
         host = self._add_host()
         if self.random.random() < 0.4:
             self.fill(host.drive)
-        with self._background():
+        with self._background(joined=host):
             self.cluster.tick(5)
 
     def leave(self) -> None:
