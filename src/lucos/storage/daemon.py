@@ -117,7 +117,9 @@ def serve(
         blobs.freed = stack.enter_context(closing(collector)).freed
         peers = stack.enter_context(closing(Peers(settings.node, certificates, folder=settings.folder)))
         cds = Cds(settings.folder.with_name("cds"), blobs, peers)
-        server = NbdServer([], f"unix:{settings.socket}", user, cds.lend, queued, opening=True)
+        server = NbdServer(
+            [], f"unix:{settings.socket}", user, cds.lend, queued, opening=True, holds=settings.is_switching
+        )
         stack.enter_context(closing(server))
         in_use = disks_in_use(settings.folder)
         disks = GuestDisks(

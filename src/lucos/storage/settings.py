@@ -139,6 +139,10 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         client = EtcdClient(registry, secure.context(Purpose.SERVER_AUTH) if secure else None)
         return BarredConnection(EtcdRecords(client), registry, self.folder.with_name(BAR))
 
+    def is_switching(self) -> bool:
+        """Whether a site split has stopped the agent. The registry and the keys of all hosts may change."""
+        return self.folder.with_name(BAR).exists()
+
     def open_host_store(self, address: str) -> ChunkStore:
         host, _, port = address.rpartition(":")
         store = RemoteStore(host.strip("[]"), int(port), self.certificates)

@@ -6,6 +6,7 @@ import errno
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from test_nbd import SlowDisk
@@ -13,9 +14,11 @@ from test_nbd import SlowDisk
 from lucos.disks.migration.disk_transfer import RemoteDisk
 from lucos.disks.mirrors import Mirror, MirrorSettings, lazy_disk
 from lucos.disks.nbd import protocol as wire
+from lucos.disks.nbd import transmission
 from lucos.disks.nbd.faults import fault_of
 from lucos.disks.nbd.server import Export, NbdServer
 from lucos.images.blobs import Blobs
+from lucos.images.plain_file import PlainFile
 from lucos.images.stores import StoreAway
 from lucos.images.stores.base import StoreFailed
 from lucos.images.stores.wire import Dialler, Timeouts
@@ -58,6 +61,38 @@ def test_a_request_that_waits_shows(served: tuple[SlowDisk, NbdServer, Client]) 
     client.ask(wire.FLUSH)
     assert server.health()["a"].waiting_s > 0.0
     assert server.health()["b"].waiting_s == 0.0
+
+
+@pytest.mark.parametrize(
+    ("command", "size_bytes"), [(wire.WRITE, 512), (wire.WRITE, 1 << 19), (wire.FLUSH, 0)]
+)
+def test_only_remote_failures_are_held_and_not_for_ever(tmp_path, loop, monkeypatch, command, size_bytes):
+    def fail(*_):
+        raise OSError(errno.EIO, "failed") from cause
+
+    def ask():
+        with Client(f"{tmp_path}/nbd") as client:
+            client.choose("a")
+            return client.ask(command, 0, size_bytes, bytes(size_bytes)).error
+
+    (tmp_path / "disk").write_bytes(bytes(1 << 20))
+    monkeypatch.setattr(transmission, "SETTLE_S", 0.0)
+    holds = Mock(return_value=True)
+    with (
+        closing(PlainFile(tmp_path / "disk")) as disk,
+        closing(NbdServer([Export("a", disk)], f"unix:{tmp_path}/nbd", holds=holds)) as server,
+    ):
+        disk.write = disk.splice = disk.flush = fail
+        cause, holds.side_effect = StoreAway("no registry"), [True, True, False]
+        with pytest.raises((EOFError, ConnectionError)):
+            ask()
+        assert server.health()["a"].fault is None
+        cause, holds.side_effect = None, AssertionError
+        assert ask() == errno.EIO
+        cause, holds.side_effect = StoreAway("no registry"), None
+        monkeypatch.setattr(transmission, "HELD_S", 0.2)
+        assert ask() == errno.EIO
+        assert server.health()["a"].fault.message == "no registry"
 
 
 def test_a_store_that_is_unreachable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

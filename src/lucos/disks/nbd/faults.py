@@ -60,6 +60,14 @@ def fault_of(error: OSError) -> Fault:
     return Fault(number)
 
 
+def is_remote(error: OSError) -> bool:
+    """Whether the cause is another host, the image store or the registry, and not this host's drive."""
+    cause: BaseException | None = error
+    while isinstance(cause, OSError):
+        cause = cause.__cause__
+    return isinstance(cause, LucError)
+
+
 def cause_of(error: OSError | LucError) -> str:
     """The cause in one line, worded for a user who may be on another host."""
     fault = fault_of(error) if isinstance(error, OSError) else Fault(errno.EIO, error.message, error.hint)

@@ -41,6 +41,9 @@ class NbdServer:
     the pending clients of the listener `queued`. While `opening`, clients wait for missing exports, because
     QEMU would sleep for seconds before a retry. Raises `InputError` for an invalid address and `Refused` for
     an unavailable one. Without an address, it serves only the clients of `let_in`.
+
+    While `holds()`, a request that fails for a remote cause waits. When that ends, or the export is removed,
+    its client is disconnected without an answer.
     """
 
     def __init__(
@@ -52,10 +55,11 @@ class NbdServer:
         queued: socket.socket | None = None,
         *,
         opening: bool = False,
+        holds: Callable[[], bool] = lambda: False,
     ) -> None:
         if address and (missing := unavailable()):
             log.info("disks are served without the compiled core: %s", missing.reason)
-        self._lend = lend
+        self._lend, self._holds = lend, holds
         self.shares = Shares()
         self._exports = {export.name: export for export in exports}
         self._clients: set[_Client] = set()
@@ -210,7 +214,7 @@ class NbdServer:
             transmission = Handshake(sock, self._exports, borrow).run(route, begun)
             sock.settimeout(None)
             if transmission is not None and self._admit(client, transmission):
-                transmission.run(self.shares)
+                transmission.run(self.shares, self._holds)
         except (Malformed, OSError) as error:
             log.info("an NBD client was dropped: %s", error)
         finally:

@@ -17,11 +17,11 @@ from fcntl import F_SETPIPE_SZ, fcntl
 from functools import partial
 from itertools import islice
 from struct import pack
-from threading import Lock
+from threading import Event, Lock
 from time import perf_counter
 
 from lucos.disks.nbd import protocol as wire
-from lucos.disks.nbd.faults import LastFault
+from lucos.disks.nbd.faults import LastFault, is_remote
 from lucos.disks.nbd.io_shares import Shares
 from lucos.disks.nbd.protocol import (
     CHUNK_MAGIC,
@@ -50,6 +50,10 @@ BUSY_POLLS = 64
 """Number of polls for the next request before a blocking wait, about 100 us in total."""
 SOON_S = 100e-6
 """Poll only if the client's last request arrived within this time."""
+HELD_S, HELD_POLL_S = 60.0, 0.1
+"""How long a request is held. After that, a paused guest is better off than one whose driver times out."""
+SETTLE_S = 3.0
+"""The wait after a hold. A store that has failed counts as unreachable until its next probe."""
 
 log = logging.getLogger(__name__)
 
@@ -99,11 +103,11 @@ class Transmission:
         self._sending: AbstractContextManager[object] = Lock()
         self._slow = SlowRequests()
         self._busy_since_s = 0.0  # 0 while it waits for the client
-        self._failed = export.fault.note
+        self._ending = Event()
 
-    def run(self, shares: Shares) -> None:
+    def run(self, shares: Shares, holds: Callable[[], bool]) -> None:
         """Serve until the client disconnects. Raises `Malformed`, or `OSError` if the connection breaks."""
-        self._shares = shares
+        self._shares, self._holds = shares, holds
         try:
             self._serve()
         except BaseException:
@@ -112,12 +116,14 @@ class Transmission:
         finally:
             if self._has_turn:
                 shares.end(self.export.name)
+            self._ending.set()
             self._slow.close()
             self._pipe.close()
 
     def leave(self) -> None:
         """Answer what was received, then end."""
         self._leaving = True
+        self._ending.set()
         with suppress(OSError):
             self._sock.shutdown(socket.SHUT_RD)
 
@@ -319,6 +325,17 @@ class Transmission:
         finally:
             if has_turn:
                 self._shares.end(self.export.name)
+
+    def _failed(self, error: OSError) -> int:
+        """The errno for the client. A held request gets no answer, so QEMU reconnects and repeats it."""
+        if is_remote(error) and self._holds():
+            until_s = perf_counter() + HELD_S
+            while perf_counter() < until_s:
+                if self._ending.wait(HELD_POLL_S) or not self._holds():
+                    self._ending.wait(SETTLE_S)
+                    self._cut()
+                    raise ConnectionAbortedError("a held request must be repeated") from error
+        return self.export.fault.note(error)
 
     def _cut(self) -> None:
         with suppress(OSError):

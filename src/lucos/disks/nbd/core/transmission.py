@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import logging
 import os
+from collections.abc import Callable
 from functools import partial
 from math import inf
 from time import monotonic
@@ -31,7 +32,7 @@ class CoreTransmission(Transmission):
     _connection: int | None = None
     _map: BlockMap | None = None
 
-    def run(self, shares: Shares) -> None:
+    def run(self, shares: Shares, holds: Callable[[], bool]) -> None:
         self._core, self._cursor = core.library(), core.Cursor()
         self._connection = self._core.connection_new(
             self._sock.fileno(),
@@ -43,11 +44,11 @@ class CoreTransmission(Transmission):
         if not self._connection:
             why = os.strerror(ctypes.get_errno())
             log.warning("%s is served without the compiled core: %s", self.export.name, why)
-            super().run(shares)
+            super().run(shares, holds)
             return
         self._sending = _SendLock(self._connection)
         try:
-            super().run(shares)
+            super().run(shares, holds)
         finally:
             self._cut()  # the ring may keep the socket open for a while
             self._core.connection_free(self._connection)
