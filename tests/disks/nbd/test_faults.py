@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -22,6 +22,7 @@ from lucos.images.plain_file import PlainFile
 from lucos.images.stores import StoreAway
 from lucos.images.stores.base import StoreFailed
 from lucos.images.stores.wire import Dialler, Timeouts
+from lucos.lab.processes import wait_until
 from support.images.memory_store import MemoryStore
 from support.images.nbd_client import Client
 
@@ -64,35 +65,42 @@ def test_a_request_that_waits_shows(served: tuple[SlowDisk, NbdServer, Client]) 
 
 
 @pytest.mark.parametrize(
-    ("command", "size_bytes"), [(wire.WRITE, 512), (wire.WRITE, 1 << 19), (wire.FLUSH, 0)]
+    ("command", "size_bytes"), [(wire.WRITE, 512), (wire.WRITE, 1 << 16), (wire.FLUSH, 0)]
 )
 def test_only_remote_failures_are_held_and_not_for_ever(tmp_path, loop, monkeypatch, command, size_bytes):
     def fail(*_):
         raise OSError(errno.EIO, "failed") from cause
 
-    def ask():
+    @contextmanager
+    def connected():
         with Client(f"{tmp_path}/nbd") as client:
             client.choose("a")
-            return client.ask(command, 0, size_bytes, bytes(size_bytes)).error
+            yield client
 
     (tmp_path / "disk").write_bytes(bytes(1 << 20))
-    monkeypatch.setattr(transmission, "SETTLE_S", 0.0)
-    holds = Mock(return_value=True)
+    holds, request = Mock(return_value=True), (command, 0, size_bytes, bytes(size_bytes))
     with (
         closing(PlainFile(tmp_path / "disk")) as disk,
         closing(NbdServer([Export("a", disk)], f"unix:{tmp_path}/nbd", holds=holds)) as server,
     ):
         disk.write = disk.splice = disk.flush = fail
-        cause, holds.side_effect = StoreAway("no registry"), [True, True, False]
-        with pytest.raises((EOFError, ConnectionError)):
-            ask()
-        assert server.health()["a"].fault is None
-        cause, holds.side_effect = None, AssertionError
-        assert ask() == errno.EIO
-        cause, holds.side_effect = StoreAway("no registry"), None
-        monkeypatch.setattr(transmission, "HELD_S", 0.2)
-        assert ask() == errno.EIO
-        assert server.health()["a"].fault.message == "no registry"
+        with connected() as client:
+            cause = None
+            assert (client.ask(*request).error, holds.call_count) == (errno.EIO, 0)
+            cause, holds.side_effect = StoreAway("no registry"), [True, True, False]
+            assert (client.ask(*request).error, holds.call_count) == (errno.EIO, 3)
+        with connected() as client, monkeypatch.context() as patch:
+            patch.setattr(transmission, "HELD_S", 0.3)
+            holds.side_effect = None
+            assert client.ask(*request).error == errno.EIO
+            holds.reset_mock()
+            assert (client.ask(*request).error, holds.call_count) == (errno.EIO, 1)
+        with connected() as client:
+            client.send(*request)
+            wait_until(lambda: holds.call_count > 2, 600.0, "the hold")
+            server.remove("a")
+            with pytest.raises((EOFError, ConnectionError)):
+                client.answer()
 
 
 def test_a_store_that_is_unreachable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -62,8 +62,7 @@ def qemu_io(host, *orders):
     return ["qemu-io", "--image-opts", *(f"--cmd={order}" for order in orders), options]
 
 
-@pytest.mark.parametrize("outcome", ["switch", pytest.param("rollback", marks=pytest.mark.slow)])
-def test_a_flush_that_needs_the_registry_waits_for_the_outcome(hosts, outcome):
+def test_a_flush_that_needs_the_registry_waits_for_the_next_service(hosts):
     h1, h2 = hosts
     (bar := h1.folder.with_name(BAR)).touch()
     stop(h2)  # with the site's new keys, it would refuse h1
@@ -76,11 +75,8 @@ def test_a_flush_that_needs_the_registry_waits_for_the_outcome(hosts, outcome):
     with subprocess.Popen(qemu_io(h1, "write -P 7 0 4k", "flush")) as guest:
         try:
             wait_until(is_held, PATIENCE_S, "a flush that outlasts the wait for its replica")
-            if outcome == "switch":
-                bar.write_text("\n".join(h1.registry))
-                replace_service(h1.command(), control.server_pid(h1.folder))
-            else:
-                bar.unlink()
+            bar.write_text("\n".join(h1.registry))
+            replace_service(h1.command(), control.server_pid(h1.folder))
             assert guest.wait(PATIENCE_S) == 0
         finally:
             guest.kill()

@@ -42,8 +42,8 @@ class NbdServer:
     QEMU would sleep for seconds before a retry. Raises `InputError` for an invalid address and `Refused` for
     an unavailable one. Without an address, it serves only the clients of `let_in`.
 
-    While `holds()`, a request that fails for a remote cause waits. When that ends, or the export is removed,
-    its client is disconnected without an answer.
+    While `holds()`, a request that fails for a remote cause waits. If the export is removed meanwhile, its
+    client is disconnected without an answer.
     """
 
     def __init__(

@@ -51,9 +51,7 @@ BUSY_POLLS = 64
 SOON_S = 100e-6
 """Poll only if the client's last request arrived within this time."""
 HELD_S, HELD_POLL_S = 60.0, 0.1
-"""How long a request is held. After that, a paused guest is better off than one whose driver times out."""
-SETTLE_S = 3.0
-"""The wait after a hold. A store that has failed counts as unreachable until its next probe."""
+"""How long a connection holds requests. After that, a pause is safer than a timeout in the guest."""
 
 log = logging.getLogger(__name__)
 
@@ -103,7 +101,7 @@ class Transmission:
         self._sending: AbstractContextManager[object] = Lock()
         self._slow = SlowRequests()
         self._busy_since_s = 0.0  # 0 while it waits for the client
-        self._ending = Event()
+        self._ending, self._held_until_s = Event(), 0.0
 
     def run(self, shares: Shares, holds: Callable[[], bool]) -> None:
         """Serve until the client disconnects. Raises `Malformed`, or `OSError` if the connection breaks."""
@@ -327,14 +325,16 @@ class Transmission:
                 self._shares.end(self.export.name)
 
     def _failed(self, error: OSError) -> int:
-        """The errno for the client. A held request gets no answer, so QEMU reconnects and repeats it."""
-        if is_remote(error) and self._holds():
-            until_s = perf_counter() + HELD_S
-            while perf_counter() < until_s:
-                if self._ending.wait(HELD_POLL_S) or not self._holds():
-                    self._ending.wait(SETTLE_S)
-                    self._cut()
-                    raise ConnectionAbortedError("a held request must be repeated") from error
+        """The errno for the client. A held request has none once the export ends, so QEMU repeats it.
+
+        An earlier disconnect would let this connection's pending writes overwrite those of the next one.
+        """
+        while is_remote(error) and self._holds():
+            self._held_until_s = self._held_until_s or perf_counter() + HELD_S
+            if perf_counter() > self._held_until_s:
+                break
+            if self._ending.wait(HELD_POLL_S):
+                raise ConnectionAbortedError("a held request is left to the next service") from error
         return self.export.fault.note(error)
 
     def _cut(self) -> None:
