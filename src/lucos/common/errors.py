@@ -172,6 +172,14 @@ _BY_NAME: dict[str, type[LucError]] = {
 }
 
 
+def unwrapped(error: BaseException | None) -> tuple[int | None, BaseException | None]:
+    """The innermost errno in a chain of `OSError`s, and the first cause of another kind. Disks raise EIO."""
+    number = None
+    while isinstance(error, OSError):
+        number, error = error.errno or number, error.__cause__
+    return number, error
+
+
 def from_wire(kind: str, message: str, hint: str = "") -> LucError:
     """Rebuild an error that crossed a socket; an unknown kind becomes the base class."""
     return _BY_NAME.get(kind, Stale if kind == ErrorKind.STALE else LucError)(message, hint=hint)

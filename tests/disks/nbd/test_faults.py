@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import errno
+import select
+import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -95,12 +97,48 @@ def test_only_remote_failures_are_held_and_not_for_ever(tmp_path, loop, monkeypa
             assert client.ask(*request).error == errno.EIO
             holds.reset_mock()
             assert (client.ask(*request).error, holds.call_count) == (errno.EIO, 1)
+            holds.reset_mock()
+            patch.setattr(transmission, "HELD_S", 600.0)
+            holds.side_effect = [2, 2, 0]  # a later split
+            assert (client.ask(*request).error, holds.call_count) == (errno.EIO, 3)
+            holds.reset_mock(side_effect=True)
         with connected() as client:
             client.send(*request)
             wait_until(lambda: holds.call_count > 2, 600.0, "the hold")
             server.remove("a")
             with pytest.raises((EOFError, ConnectionError)):
                 client.answer()
+
+
+@pytest.mark.parametrize("command", [wire.WRITE, wire.WRITE_ZEROES])
+def test_a_pending_write_of_a_broken_connection_overwrites_nothing_newer(tmp_path, loop, command):
+    def stalled(change):
+        def call(*arguments, **options):
+            if not began.is_set():
+                began.set()
+                assert released.wait(600)
+            change(*arguments, **options)
+
+        return call
+
+    began, released = threading.Event(), threading.Event()
+    (tmp_path / "disk").write_bytes(bytes(1 << 20))
+    with (
+        closing(PlainFile(tmp_path / "disk")) as disk,
+        closing(NbdServer([Export("a", disk)], f"unix:{tmp_path}/nbd")),
+    ):
+        disk.write, disk.zero = stalled(disk.write), stalled(disk.zero)
+        with Client(f"{tmp_path}/nbd") as client:
+            client.choose("a")
+            client.send(command, 0, 512, b"o" * 512 if command == wire.WRITE else b"")
+            assert began.wait(600)
+        with Client(f"{tmp_path}/nbd") as client:
+            client.choose("a")
+            client.send(wire.WRITE, 0, 512, b"n" * 512)
+            select.select([client.sock], [], [], 0.5)  # time for a premature answer
+            released.set()
+            assert client.answer().error == 0
+    assert (tmp_path / "disk").read_bytes()[:512] == b"n" * 512
 
 
 def test_a_store_that_is_unreachable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

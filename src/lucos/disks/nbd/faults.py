@@ -8,7 +8,7 @@ from time import monotonic
 
 import msgspec
 
-from lucos.common.errors import LucError
+from lucos.common.errors import LucError, unwrapped
 
 
 class Fault(msgspec.Struct, frozen=True):
@@ -47,10 +47,8 @@ class LastFault:
 
 def fault_of(error: OSError) -> Fault:
     """The outermost cause with a message for users, or else the innermost system error."""
-    number = errno.EIO
-    cause: BaseException | None = error
-    while isinstance(cause, OSError):
-        number, cause = cause.errno or number, cause.__cause__
+    number, cause = unwrapped(error)
+    number = number or errno.EIO
     if isinstance(cause, LucError):
         return Fault(number, cause.message, cause.hint)
     if cause is not None:
@@ -62,10 +60,7 @@ def fault_of(error: OSError) -> Fault:
 
 def is_remote(error: OSError) -> bool:
     """Whether the cause is another host, the image store or the registry, and not this host's drive."""
-    cause: BaseException | None = error
-    while isinstance(cause, OSError):
-        cause = cause.__cause__
-    return isinstance(cause, LucError)
+    return isinstance(unwrapped(error)[1], LucError)
 
 
 def cause_of(error: OSError | LucError) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import select
 import socket
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
@@ -42,8 +43,8 @@ class NbdServer:
     QEMU would sleep for seconds before a retry. Raises `InputError` for an invalid address and `Refused` for
     an unavailable one. Without an address, it serves only the clients of `let_in`.
 
-    While `holds()`, a request that fails for a remote cause waits. If the export is removed meanwhile, its
-    client is disconnected without an answer.
+    `holds()` numbers the current hold, or returns 0. During a hold, a request that fails for a remote cause
+    waits. If the export is removed meanwhile, its client is disconnected without an answer.
     """
 
     def __init__(
@@ -55,7 +56,7 @@ class NbdServer:
         queued: socket.socket | None = None,
         *,
         opening: bool = False,
-        holds: Callable[[], bool] = lambda: False,
+        holds: Callable[[], int] = lambda: 0,
     ) -> None:
         if address and (missing := unavailable()):
             log.info("disks are served without the compiled core: %s", missing.reason)
@@ -224,10 +225,17 @@ class NbdServer:
             loans.close()
 
     def _admit(self, client: _Client, transmission: Transmission) -> bool:
-        """Whether the export that a client has chosen is still there."""
+        """Whether the export that a client has chosen is still there.
+
+        Waits for the export's broken connections, whose pending writes would overwrite newer ones.
+        """
         export = transmission.export
         with self._lock:
+            broken = [other for other in self._clients if other.uses(export.name) and other.is_broken()]
             client.transmission = transmission
+        for other in () if export.read_only else broken:
+            other.thread.join()
+        with self._lock:
             return self._exports.get(export.name, client.borrowed) is export and not self._closing.is_set()
 
     def _end(self, clients: list[_Client], timeout_s: float) -> None:
@@ -259,6 +267,11 @@ class _Client:
     def uses(self, name: str) -> bool:
         transmission = self.transmission
         return transmission is not None and transmission.export.name == name
+
+    def is_broken(self) -> bool:
+        poll = select.poll()
+        poll.register(self.sock, select.POLLRDHUP)
+        return bool(poll.poll(0))
 
     def cut(self) -> None:
         with suppress(OSError):

@@ -51,7 +51,7 @@ BUSY_POLLS = 64
 SOON_S = 100e-6
 """Poll only if the client's last request arrived within this time."""
 HELD_S, HELD_POLL_S = 60.0, 0.1
-"""How long a connection holds requests. After that, a pause is safer than a timeout in the guest."""
+"""How long one hold lasts. After that, a pause is safer than a timeout in the guest."""
 
 log = logging.getLogger(__name__)
 
@@ -101,9 +101,9 @@ class Transmission:
         self._sending: AbstractContextManager[object] = Lock()
         self._slow = SlowRequests()
         self._busy_since_s = 0.0  # 0 while it waits for the client
-        self._ending, self._held_until_s = Event(), 0.0
+        self._ending, self._hold = Event(), (0, 0.0)  # its number and its deadline
 
-    def run(self, shares: Shares, holds: Callable[[], bool]) -> None:
+    def run(self, shares: Shares, holds: Callable[[], int]) -> None:
         """Serve until the client disconnects. Raises `Malformed`, or `OSError` if the connection breaks."""
         self._shares, self._holds = shares, holds
         try:
@@ -325,13 +325,11 @@ class Transmission:
                 self._shares.end(self.export.name)
 
     def _failed(self, error: OSError) -> int:
-        """The errno for the client. A held request has none once the export ends, so QEMU repeats it.
-
-        An earlier disconnect would let this connection's pending writes overwrite those of the next one.
-        """
-        while is_remote(error) and self._holds():
-            self._held_until_s = self._held_until_s or perf_counter() + HELD_S
-            if perf_counter() > self._held_until_s:
+        """The errno for the client. A held request has none once the export ends, so QEMU repeats it."""
+        for number in iter(self._holds, 0) if is_remote(error) else ():
+            if number != self._hold[0]:
+                self._hold = number, perf_counter() + HELD_S
+            if perf_counter() > self._hold[1]:
                 break
             if self._ending.wait(HELD_POLL_S):
                 raise ConnectionAbortedError("a held request is left to the next service") from error

@@ -17,7 +17,7 @@ from functools import wraps
 from typing import Generic, ParamSpec, TypeVar
 
 from lucos.common.backoff import Backoff
-from lucos.common.errors import LucError
+from lucos.common.errors import LucError, unwrapped
 from lucos.common.retries import Attempts
 from lucos.common.thread_pool import ThreadPool
 from lucos.images.stores.base import StoreAway
@@ -157,6 +157,5 @@ class Started(Generic[_T]):
 
 
 def _outage(error: BaseException | None) -> StoreAway | None:
-    while isinstance(error, OSError):  # a mirror raises EIO
-        error = error.__cause__
-    return error if isinstance(error, StoreAway) and error.transient else None
+    _, cause = unwrapped(error)
+    return cause if isinstance(cause, StoreAway) and cause.transient else None
