@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from lucos.common.backoff import Backoff
 from lucos.common.clock import unix_s
-from lucos.common.errors import InputError, LucError, Refused, Unreachable
+from lucos.common.errors import InputError, LucError, Refused
 from lucos.common.plain import listed
 from lucos.common.retries import Attempts
 from lucos.control.agent import AgentContext
@@ -28,8 +28,7 @@ from lucos.environments.backups.records import (
 )
 from lucos.environments.name_lookup import unknown
 from lucos.registry.client import put, update
-from lucos.registry.lease import Lease
-from lucos.registry.renewal import renewing
+from lucos.registry.renewal import renewing, task_lease, wait_for
 from lucos.storage.repository.sessions import new_id
 
 LEASE_S = 30.0
@@ -47,19 +46,13 @@ async def leased(agent: AgentContext, key: str, what: str, tell: Tell) -> AsyncI
 
     Work continues if the lease is lost, since a target supports concurrent writers.
     """
-    lease = Lease(key, f"{agent.node} {secrets.token_hex(4)}", LEASE_S)
-    async for number in Attempts(POLL):
-        try:
-            if (reply := await lease.acquire(agent)).ok:
-                break
-        except Unreachable:
-            if not number:
-                raise
-            await tell("waiting for the registry")
-            continue
-        if not reply.records:
-            raise Refused(f"the record of {what} was removed meanwhile", hint="luc events shows by whom")
-        await tell(f"waiting for {what} on {reply.records[0].holder.partition(' ')[0]}")
+
+    async def waiting(host: str) -> None:
+        await tell(f"waiting for {what} on {host}" if host else "waiting for the registry")
+
+    lease = task_lease(agent.node, key, LEASE_S)
+    if not await wait_for(agent, lease, Attempts(POLL), waiting):
+        raise Refused(f"the record of {what} was removed meanwhile", hint="luc events shows by whom")
     async with renewing(agent, lease):
         yield
 

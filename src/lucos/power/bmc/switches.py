@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -22,7 +21,7 @@ from lucos.model.host_port import at_port
 from lucos.power.bmc.drivers import REJECTED, Action, UseBmc, use_here
 from lucos.power.bmc.records import BMCS, WOL, Bmc, LoginRejected
 from lucos.power.neighbours import nearest
-from lucos.registry.renewal import renewing
+from lucos.registry.renewal import renewing, task_lease, wait_for
 
 CALL_S = 90.0
 TURN_S, TURN_POLL_S = 15.0, 0.5
@@ -46,10 +45,8 @@ class BmcSwitches:
     async def _use_in_turn(self, host: str, action: Action) -> Any:
         """Several hosts watch a wake-up. Each must see the rejection of the one before."""
         agent = self.agent
-        lease = BMCS.lease(f"{agent.node}/{secrets.token_hex(4)}", TURN_S, host)
-        async for _ in Attempts(TURN_POLL_S, TURN_S):
-            if (reply := await lease.acquire(agent)).ok or not reply.records:
-                break
+        lease = task_lease(agent.node, BMCS.key(host), TURN_S)
+        await wait_for(agent, lease, Attempts(TURN_POLL_S, TURN_S))
         async with renewing(agent, lease):
             return await _use(agent, await bmc_of(agent, host), action)
 

@@ -27,7 +27,7 @@ from lucos.control.table import operation, run_step
 from lucos.images.stores.outages import outage_attempts
 from lucos.model import Event
 from lucos.model.events import EventKind
-from lucos.registry.renewal import renewing
+from lucos.registry.renewal import renewing, task_lease, wait_for
 from lucos.sites.copies import transfer
 from lucos.sites.copies.records import OFFERS, PULLS, Offer
 from lucos.storage.copies.jobs import Publish
@@ -122,13 +122,13 @@ async def other_cell(agent: AgentComponents, site: str) -> str:
 async def only_pull(context: Context, image: str) -> AsyncIterator[None]:
     """Wait for other pulls of this name, so that the image crosses the WAN once."""
     agent = context.whole_agent
-    lease = PULLS.lease(f"{agent.node}-{secrets.token_hex(4)}", LEASE_S, image)
-    async for _ in Attempts(PAUSE_S):
-        if (await lease.acquire(agent, create=image)).ok:
-            break
-        await context.emit(
-            Event(unix_s(), agent.node, EventKind.VM_PROGRESS, image, "waiting for another download")
-        )
+
+    async def waiting(host: str) -> None:
+        text = "waiting for another download" if host else "waiting for the registry"
+        await context.emit(Event(unix_s(), agent.node, EventKind.VM_PROGRESS, image, text))
+
+    lease = task_lease(agent.node, PULLS.key(image), LEASE_S)
+    await wait_for(agent, lease, Attempts(PAUSE_S), waiting, create=image)
     async with renewing(agent, lease):
         try:
             yield

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -23,7 +22,7 @@ from lucos.environments.records.ves import VES
 from lucos.environments.workflows.parts import LeaveSpan, changed_meanwhile
 from lucos.model.events import EventKind
 from lucos.model.ve.span import SpanChange
-from lucos.registry.renewal import renewing
+from lucos.registry.renewal import renewing, task_lease
 from lucos.sites.cargo import steps as cargo
 from lucos.sites.handover.ending import Standing, leave_if_all_empty, shrink
 from lucos.sites.handover.messages import SHRINK, STANDING, SpanQuery
@@ -38,7 +37,7 @@ LEASE_S = 60.0
 @asynccontextmanager
 async def keeping_span(agent: AgentComponents, name: str) -> AsyncIterator[bool]:
     """Keep all members in the span, by a lease on its record. Yields False if other work has that lease."""
-    lease = SPANS.lease(f"{agent.node}/{secrets.token_hex(4)}", LEASE_S, name)
+    lease = task_lease(agent.node, SPANS.key(name), LEASE_S)
     async with renewing(agent, lease):
         yield (await lease.acquire(agent)).ok
 
