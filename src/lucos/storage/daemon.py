@@ -118,13 +118,7 @@ def serve(
         peers = stack.enter_context(closing(Peers(settings.node, certificates, folder=settings.folder)))
         cds = Cds(settings.folder.with_name("cds"), blobs, peers)
         server = NbdServer(
-            [],
-            f"unix:{settings.socket}",
-            user,
-            cds.lend,
-            queued,
-            opening=True,
-            holds=settings.switching_since_ns,
+            [], f"unix:{settings.socket}", user, cds.lend, queued, opening=True, holds=settings.is_switching
         )
         stack.enter_context(closing(server))
         in_use = disks_in_use(settings.folder)

@@ -139,12 +139,9 @@ class ServiceSettings(msgspec.Struct, frozen=True):
         client = EtcdClient(registry, secure.context(Purpose.SERVER_AUTH) if secure else None)
         return BarredConnection(EtcdRecords(client), registry, self.folder.with_name(BAR))
 
-    def switching_since_ns(self) -> int:
-        """When a site split stopped the agent, or 0. The registry and the keys of all hosts may change."""
-        try:
-            return self.folder.with_name(BAR).stat().st_mtime_ns
-        except FileNotFoundError:
-            return 0
+    def is_switching(self) -> bool:
+        """Whether a site split has stopped the agent. The registry and the keys of all hosts may change."""
+        return self.folder.with_name(BAR).exists()
 
     def open_host_store(self, address: str) -> ChunkStore:
         host, _, port = address.rpartition(":")

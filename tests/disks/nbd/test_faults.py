@@ -8,6 +8,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -73,6 +74,10 @@ def test_only_remote_failures_are_held_and_not_for_ever(tmp_path, loop, monkeypa
     def fail(*_):
         raise OSError(errno.EIO, "failed") from cause
 
+    def advance():
+        clock.now_s += 0.4 * transmission.HELD_S
+        return True
+
     @contextmanager
     def connected():
         with Client(f"{tmp_path}/nbd") as client:
@@ -80,6 +85,8 @@ def test_only_remote_failures_are_held_and_not_for_ever(tmp_path, loop, monkeypa
             yield client
 
     (tmp_path / "disk").write_bytes(bytes(1 << 20))
+    clock = SimpleNamespace(now_s=1.0)
+    monkeypatch.setattr(transmission, "perf_counter", lambda: clock.now_s)
     holds, request = Mock(return_value=True), (command, 0, size_bytes, bytes(size_bytes))
     with (
         closing(PlainFile(tmp_path / "disk")) as disk,
@@ -91,17 +98,12 @@ def test_only_remote_failures_are_held_and_not_for_ever(tmp_path, loop, monkeypa
             assert (client.ask(*request).error, holds.call_count) == (errno.EIO, 0)
             cause, holds.side_effect = StoreAway("no registry"), [True, True, False]
             assert (client.ask(*request).error, holds.call_count) == (errno.EIO, 3)
-        with connected() as client, monkeypatch.context() as patch:
-            patch.setattr(transmission, "HELD_S", 0.3)
-            holds.side_effect = None
-            assert client.ask(*request).error == errno.EIO
-            holds.reset_mock()
-            assert (client.ask(*request).error, holds.call_count) == (errno.EIO, 1)
-            holds.reset_mock()
-            patch.setattr(transmission, "HELD_S", 600.0)
-            holds.side_effect = [2, 2, 0]  # a later split
-            assert (client.ask(*request).error, holds.call_count) == (errno.EIO, 3)
-            holds.reset_mock(side_effect=True)
+            for began_s in (100.0, 1000.0):  # each of two later splits gets a full hold
+                holds.reset_mock()
+                clock.now_s, holds.side_effect = began_s, advance
+                assert (client.ask(*request).error, holds.call_count) == (errno.EIO, 3)
+                assert (client.ask(*request).error, holds.call_count) == (errno.EIO, 4)
+        holds.reset_mock(side_effect=True)
         with connected() as client:
             client.send(*request)
             wait_until(lambda: holds.call_count > 2, 600.0, "the hold")

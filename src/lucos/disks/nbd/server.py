@@ -43,8 +43,8 @@ class NbdServer:
     QEMU would sleep for seconds before a retry. Raises `InputError` for an invalid address and `Refused` for
     an unavailable one. Without an address, it serves only the clients of `let_in`.
 
-    `holds()` numbers the current hold, or returns 0. During a hold, a request that fails for a remote cause
-    waits. If the export is removed meanwhile, its client is disconnected without an answer.
+    While `holds()`, a request that fails for a remote cause waits. If the export is removed meanwhile, its
+    client is disconnected without an answer.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class NbdServer:
         queued: socket.socket | None = None,
         *,
         opening: bool = False,
-        holds: Callable[[], int] = lambda: 0,
+        holds: Callable[[], bool] = lambda: False,
     ) -> None:
         if address and (missing := unavailable()):
             log.info("disks are served without the compiled core: %s", missing.reason)
@@ -234,6 +234,7 @@ class NbdServer:
             broken = [other for other in self._clients if other.uses(export.name) and other.is_broken()]
             client.transmission = transmission
         for other in () if export.read_only else broken:
+            log.info("a client of %s waits for the requests of a broken connection", export.name)
             other.thread.join()
         with self._lock:
             return self._exports.get(export.name, client.borrowed) is export and not self._closing.is_set()

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from fcntl import F_SETPIPE_SZ, fcntl
 from functools import partial
 from itertools import islice
+from math import inf
 from struct import pack
 from threading import Event, Lock
 from time import perf_counter
@@ -51,7 +52,7 @@ BUSY_POLLS = 64
 SOON_S = 100e-6
 """Poll only if the client's last request arrived within this time."""
 HELD_S, HELD_POLL_S = 60.0, 0.1
-"""How long one hold lasts. After that, a pause is safer than a timeout in the guest."""
+"""How long a connection holds requests, and then fails them: a pause is safer than a timeout in the guest."""
 
 log = logging.getLogger(__name__)
 
@@ -101,9 +102,9 @@ class Transmission:
         self._sending: AbstractContextManager[object] = Lock()
         self._slow = SlowRequests()
         self._busy_since_s = 0.0  # 0 while it waits for the client
-        self._ending, self._hold = Event(), (0, 0.0)  # its number and its deadline
+        self._ending, self._held_until_s = Event(), -inf
 
-    def run(self, shares: Shares, holds: Callable[[], int]) -> None:
+    def run(self, shares: Shares, holds: Callable[[], bool]) -> None:
         """Serve until the client disconnects. Raises `Malformed`, or `OSError` if the connection breaks."""
         self._shares, self._holds = shares, holds
         try:
@@ -325,15 +326,21 @@ class Transmission:
                 self._shares.end(self.export.name)
 
     def _failed(self, error: OSError) -> int:
-        """The errno for the client. A held request has none once the export ends, so QEMU repeats it."""
-        for number in iter(self._holds, 0) if is_remote(error) else ():
-            if number != self._hold[0]:
-                self._hold = number, perf_counter() + HELD_S
-            if perf_counter() > self._hold[1]:
-                break
-            if self._ending.wait(HELD_POLL_S):
-                raise ConnectionAbortedError("a held request is left to the next service") from error
+        """The errno for the client."""
+        if is_remote(error):
+            self._hold()
         return self.export.fault.note(error)
+
+    def _hold(self) -> None:
+        """Delay a failed request. It gets no answer if the export ends meanwhile, so QEMU repeats it."""
+        if perf_counter() > self._held_until_s + HELD_S:
+            self._held_until_s = perf_counter() + HELD_S
+        while self._holds():
+            if perf_counter() > self._held_until_s:
+                return
+            if self._ending.wait(HELD_POLL_S):
+                raise ConnectionAbortedError("a held request is left to the next service")
+        self._held_until_s = -inf
 
     def _cut(self) -> None:
         with suppress(OSError):

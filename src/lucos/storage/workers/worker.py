@@ -73,7 +73,7 @@ class Worker:
         with suppress(OSError):
             Path("/proc/self/comm").write_text(f"luc:{self._assignment.vm}")
         with ExitStack() as stack:
-            server = stack.enter_context(closing(NbdServer([], None, holds=settings.switching_since_ns)))
+            server = stack.enter_context(closing(NbdServer([], None, holds=settings.is_switching)))
             server.shares = proxies.SharesProxy(host, lambda: self._state)
             Thread(target=self._link.serve, args=(self, self._let_in), name="link", daemon=True).start()
             Thread(target=self._beat, name="heartbeat", daemon=True).start()

@@ -32,7 +32,7 @@ class CoreTransmission(Transmission):
     _connection: int | None = None
     _map: BlockMap | None = None
 
-    def run(self, shares: Shares, holds: Callable[[], int]) -> None:
+    def run(self, shares: Shares, holds: Callable[[], bool]) -> None:
         self._core, self._cursor = core.library(), core.Cursor()
         self._connection = self._core.connection_new(
             self._sock.fileno(),
