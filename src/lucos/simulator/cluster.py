@@ -70,7 +70,9 @@ def coordinates_of(platform: Platform) -> dict[str, Coordinate]:
     centring = np.eye(len(names)) - 1.0 / len(names)
     values, vectors = np.linalg.eigh(-0.5 * centring @ rtt_s**2 @ centring)
     largest = np.argsort(values)[::-1][:2]
-    at_s = vectors[:, largest] * np.sqrt(np.maximum(values[largest], 0.0))
+    variances = np.maximum(values[largest], 0.0)
+    deviations_s = np.sqrt(variances)
+    at_s = vectors[:, largest] * deviations_s
     at_s = np.pad(at_s, ((0, 0), (0, 2 - at_s.shape[1])))  # a single site has one column
     places = {name: (float(x_s), float(y_s)) for name, (x_s, y_s) in zip(names, at_s, strict=True)}
     local_s = {site.name: site.local_rtt_ms / 1000.0 for site in platform.sites}

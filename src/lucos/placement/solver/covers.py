@@ -126,7 +126,8 @@ def _pick(cost: Amounts, sizes: Amounts, excess: Amounts, weight: np.ndarray) ->
         pairs = np.all(sizes[:, None] + sizes[None] >= excess, axis=2)
         a, b = np.nonzero(np.triu(pairs, 1))
         if len(a):
-            best = np.lexsort((weight[a] + weight[b], cost[a] + cost[b]))[0]
+            weights, costs = weight[a] + weight[b], cost[a] + cost[b]
+            best = np.lexsort((weights, costs))[0]
             i, j = int(a[best]), int(b[best])
             options.append((int(cost[i] + cost[j]), float(weight[i] + weight[j]), [i, j]))
     if options:

@@ -68,7 +68,8 @@ class _Samples(NamedTuple):
 
     def next_s(self) -> Floats:
         """When the VM's next sample begins."""
-        return np.where(np.roll(self.firsts(), -1), inf, np.roll(self.from_s, -1))
+        is_last, next_s = np.roll(self.firsts(), -1), np.roll(self.from_s, -1)
+        return np.where(is_last, inf, next_s)
 
     def core_s(self, from_s: Floats | float, to_s: Floats | float) -> float:
         """The CPU time at these loads between two times, each of which may be one for each sample."""
@@ -229,7 +230,8 @@ class Recorder:
             "sampled_s": sampled_s[kept],
         }
         steps = _steps(samples, start_s)
-        core_s = steps.core_s(steps.from_s, np.minimum(np.minimum(steps.next_s(), end_s[steps.vms]), until_s))
+        to_s = np.minimum(steps.next_s(), end_s[steps.vms])
+        core_s = steps.core_s(steps.from_s, np.minimum(to_s, until_s))
         steps = steps.only(np.lexsort((steps.vms, steps.from_s)))
         changes = {
             "time_s": steps.from_s - begin_s,
@@ -260,7 +262,9 @@ class Recorder:
         """The samples of the VMs that live in the window, and when each VM begins and ends there."""
         start_s, end_s, first = np.array(self._start_s), np.array(self._end_s), samples.firsts()
         unknown = first & (start_s[samples.vms] == WITH_ITS_SAMPLES)
-        start_s[samples.vms[unknown]] = np.minimum(samples.from_s[unknown], end_s[samples.vms[unknown]])
+        vms, from_s = samples.vms[unknown], samples.from_s[unknown]
+        until_s = end_s[vms]
+        start_s[vms] = np.minimum(from_s, until_s)
         if self.wishes.idle_ends:
             # CloudSim removes VMs that are idle twice in a row.
             idle = (samples.cores == 0) & (np.roll(samples.cores, 1) == 0) & ~first

@@ -224,7 +224,9 @@ def _counted(
         # Pick a representative from elsewhere: from the first host, or for that host, from the last.
         other = np.where(nodes == hosts[0], len(hosts) - 1, 0)
         came = np.flatnonzero(hosts[other] != nodes)
-        parts.append((number, nodes[came], vms[one[other[came]]], available[came]))
+        sources = other[came]
+        arrivals = one[sources]
+        parts.append((number, nodes[came], vms[arrivals], available[came]))
     sizes = [len(nodes) for _, nodes, _, _ in parts]
     rows = np.repeat(ints([number for number, *_ in parts]), sizes)
     node, vm, most = (ints(np.concatenate([part[i] for part in parts])) for i in (1, 2, 3))

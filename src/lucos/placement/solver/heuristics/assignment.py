@@ -127,7 +127,9 @@ class Assignment:
     def others(self, rule: Apart, vm: int) -> Ints:
         """The VMs that the rule keeps apart from `vm`."""
         vms, sides = self._flat[id(rule)]
-        return np.asarray(vms[sides != sides[vms == vm][0]])
+        own = sides[vms == vm]
+        others: Ints = vms[sides != int(own[0])]
+        return others
 
     def _counted(self, total: Total, vm: int) -> int:
         """The usage that counts against a Total's limit, excluding `vm`."""

@@ -103,7 +103,8 @@ def start_together(work: Work, steps: list[int]) -> None:
 
 def free_now(arrays: Arrays) -> Amounts:
     """[N, R] each host's free capacity; 0 on an overloaded host, which may stay so until VMs leave."""
-    return np.asarray(np.maximum(arrays.capacity - usage_now(arrays)[:, :-1], 0))
+    free = arrays.capacity - usage_now(arrays)[:, :-1]
+    return np.maximum(free, 0)
 
 
 def work_between(arrays: Arrays, target: Target) -> Work:
