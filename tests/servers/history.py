@@ -25,6 +25,8 @@ from lucos.api.answers import DiskRow
 from lucos.common.errors import LucError
 from lucos.images.stores.packs import Packs
 from lucos.lab.campaign.observer import Blocks, Ledger, lacking, read_blocks
+from lucos.model.actions import Event
+from lucos.model.events import EventKind
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.simulator.campaign import Kind
 from servers import Servers
@@ -104,7 +106,7 @@ class History:
         self._to_repeat = ""  # a change of disks whose error says that its outcome is unknown
         self._permits: list[Permit] = []
         self._deleted: dict[str, Blocks] = {}
-        self._began_s = time.time()
+        self._began_s, self._fault_s = time.time(), 0.0
 
     def note(self, text: str) -> None:
         print(f"  {time.time() - self._began_s:5.0f} s  {text}", flush=True)
@@ -225,6 +227,7 @@ class History:
         """Returns what mends it."""
         self.counts[f"fault: {fault}"] += 1
         self.note(f"{fault}: {host}")
+        self._fault_s = time.time()
         machine = self.servers.machines[host]
         if fault == "slow link":
             machine.sh("tc qdisc add dev host0 root tbf rate 30mbit burst 64kb latency 100ms")
@@ -281,7 +284,22 @@ class History:
 
     def expect(self, least: dict[str, Blocks], after: str) -> None:
         for volume, blocks in least.items():
-            self.check(not lacking(self.held()[volume], blocks), f"{volume} lacks blocks after {after}")
+            whole = not lacking(self.held()[volume], blocks)
+            self.check(whole or self.went_back(), f"{volume} lacks blocks after {after}")
+
+    def went_back(self) -> bool:
+        """Whether a failover has announced a loss that the VE file permits, since the last fault began.
+
+        A command that waits for the failover keeps the older disk. `audit` finds the newer one in the trash.
+        """
+        events: list[Event] = []
+        if self.kind == GOES_BACK and self._fault_s:
+            self.servers.client(self.desk()).call(
+                requests.Events(self._fault_s, 1000), on_event=events.append
+            )
+        if found := any(event.kind == EventKind.VOLUME_BEHIND for event in events):
+            self.counts["commands that a failover from the store overtook"] += 1
+        return found
 
     def calm(self) -> None:
         """Type what it takes until the guests of shop.luc run, and flush to all their disks."""

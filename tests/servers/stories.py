@@ -108,7 +108,8 @@ def rm_and_keep_the_disks(h: History) -> None:
     h.permit(*h.vms)
     before = h.held()[A]
     if h.luc("rm shop --yes --keep-disks"):
-        h.check(not lacking(h.poll("shop-a"), before), "the image that luc rm has kept lacks blocks")
+        whole = not lacking(h.poll("shop-a"), before)
+        h.check(whole or h.went_back(), "the image that luc rm has kept lacks blocks")
 
 
 def rm_and_purge(h: History) -> None:
