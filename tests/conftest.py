@@ -48,6 +48,14 @@ def store(request: pytest.FixtureRequest) -> Path:
     return folder / "store"
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    """Before 3.11.8, `ssl` does not close a socket that is reset before its handshake (CPython gh-113280)."""
+    if sys.version_info < (3, 11, 8):
+        config.addinivalue_line(
+            "filterwarnings", "ignore:unclosed <ssl.SSLSocket (?!.*raddr):ResourceWarning"
+        )
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Of a test with `sample(N)`, all but N evenly spaced cases are slow."""
