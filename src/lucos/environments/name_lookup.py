@@ -53,6 +53,18 @@ def locations(survey: Surveyed) -> dict[str, str]:
     return {instance.spec.id: node for node, snap in survey.snapshots.items() for instance in snap.instances}
 
 
+def switching_over(survey: Surveyed) -> dict[str, str]:
+    """The migrating VMs that neither source nor destination reports, with their destinations."""
+    incoming = {
+        vm: node
+        for node, host in survey.snapshots.items()
+        for vm in host.incoming
+        if vm not in (host.crossing_in or ())
+    }
+    where = locations(survey) if incoming else {}
+    return {vm: node for vm, node in incoming.items() if vm not in where}
+
+
 def left_behind(reply: RegistryReply | None, stopped: Container[str]) -> dict[str, tuple[str, str]]:
     """The VMs on hosts whose agents were stopped, with host and state, by the records of all hosts."""
     records = {HOSTS.name(record.key): record for record in reply.records} if reply else {}
@@ -177,7 +189,8 @@ def host_of(survey: Surveyed, vm: str) -> str:
     if (ve := find_ve(survey, ve_of(vm))) and vm in ve.off:
         raise OperationFailed(f"{vm} is stopped", hint=f"luc start {vm}")
     hint = "luc ps shows whether it runs, luc host ls its host"
-    raise OperationFailed(f"{vm} runs on no host that answers", hint=hint)
+    why = filter(None, (f"{vm} runs on no host that answers", hidden(survey, vm)))
+    raise OperationFailed(": ".join(why), hint=hint)
 
 
 def check_movable(vm: VmSpec) -> None:

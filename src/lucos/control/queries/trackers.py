@@ -13,11 +13,12 @@ from msgspec.structs import replace
 from lucos.actors.ports import REGISTRY, RegistryGet
 from lucos.common.errors import RegistryFailed, Unreachable
 from lucos.common.plain import counted, listed
+from lucos.common.retries import Attempts
 from lucos.control.agent import AgentContext
 from lucos.control.calls import HEALTH_S, call, call_each, explained, outage_text
 from lucos.control.power_states import POWER
 from lucos.environments.messages import ENVIRONMENTS, Survey, Surveyed
-from lucos.environments.name_lookup import locations, ve_of
+from lucos.environments.name_lookup import locations, switching_over, ve_of
 from lucos.model import Event, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.names import matches
@@ -38,6 +39,7 @@ SURVEY_TIMEOUT_S = 6.0
 SLOW_S = 0.5
 LOOKUP_S = 5.0
 CAPACITY_TIMEOUT_S = 3.0
+ARRIVAL_S, ARRIVAL_POLL_S = 5.0, 0.1
 REPORT_S = 5.0
 NAMED_MAX = 5
 
@@ -186,7 +188,29 @@ async def _survey(
     agent: AgentContext, ve: str = "", *, quick: bool = False, records: bool = True
 ) -> Surveyed:
     question = partial(Survey, ve=ve, quick=quick, records=records)
-    return await call(agent, ENVIRONMENTS, question, SURVEY_TIMEOUT_S)
+    survey = await call(agent, ENVIRONMENTS, question, SURVEY_TIMEOUT_S)
+    # With a silent host, an incoming VM may still run there.
+    return survey if quick or survey.silent else await _with_arrivals(agent, survey, ve)
+
+
+async def _with_arrivals(agent: AgentContext, survey: Surveyed, ve: str) -> Surveyed:
+    """Add the VMs that are switching over, as soon as their destinations report them."""
+    awaited = {vm: node for vm, node in switching_over(survey).items() if ve in ("", ve_of(vm))}
+    if not awaited:
+        return survey
+    async for _ in Attempts(ARRIVAL_POLL_S, ARRIVAL_S):
+        fresh = await call_each(agent, sorted({*awaited.values()}), HOST, TakeSnapshot, ARRIVAL_S)
+        for node, new in fresh.items():
+            old = survey.snapshots[node]
+            ended = {vm for vm, host in awaited.items() if host == node and vm not in new.incoming}
+            arrived = (view for view in new.vms if view.instance.spec.id in ended)
+            incoming = tuple(vm for vm in old.incoming if vm not in ended)
+            patched = replace(old, vms=(*old.vms, *arrived), incoming=incoming, reserved=new.reserved)
+            survey = replace(survey, snapshots=survey.snapshots | {node: patched})
+            awaited = {vm: host for vm, host in awaited.items() if vm not in ended}
+        if not awaited:
+            break
+    return survey
 
 
 async def lineages_of(agent: AgentContext) -> dict[str, Lineage]:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from lucos.common.errors import OperationFailed
 from lucos.environments.context import TrackerContext
 from lucos.environments.messages import Surveyed
-from lucos.environments.name_lookup import doing, locations, ve_of
+from lucos.environments.name_lookup import doing, switching_over, ve_of
 from lucos.environments.waiting.queue import Occupied
 from lucos.model.migration_cost import move_cost
 from lucos.resources.messages import Snapshot, VmView
@@ -84,11 +84,9 @@ def check_still(
 
 def check_arrived(survey: Surveyed, ve: str, vms: Container[str] | None = None) -> None:
     """Wait for the VMs that no host reports, because they are switching over."""
-    for node, host in survey.snapshots.items():
-        for vm in host.incoming:
-            wanted = ve_of(vm) == ve and (vms is None or vm in vms)
-            if wanted and vm not in (host.crossing_in or ()) and vm not in locations(survey):
-                raise Occupied(vm, f"{vm} is migrating to {node}")
+    for vm, node in switching_over(survey).items():
+        if ve_of(vm) == ve and (vms is None or vm in vms):
+            raise Occupied(vm, f"{vm} is migrating to {node}")
 
 
 async def check_disks_arrived(ctx: TrackerContext, lineages: Iterable[Lineage]) -> None:
