@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
-_TCP_INFO = struct.Struct("=2xBB12xI4xI16xI4xII84xII8xQ60xI")
+_TCP_INFO = struct.Struct("=2xBB12xI4xI16xI4xII60xQ16xII8xQ60xI")
 
 
 class TcpInfo(NamedTuple):
@@ -22,6 +22,7 @@ class TcpInfo(NamedTuple):
     last_data_sent_ms: int
     last_data_recv_ms: int
     last_ack_recv_ms: int
+    acked_bytes: int
     unsent_bytes: int
     round_trip_min_us: int
     delivery_bytes_s: int

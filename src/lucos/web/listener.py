@@ -128,14 +128,18 @@ class Listener:
             _hang_up(connection)
 
     async def _end_closed(self) -> None:
-        """End the closed connections whose clients have received everything, but do not close their side."""
-        before = set[socket.socket]()
+        """End the closed connections whose clients have received everything, but do not close their side.
+
+        An empty socket alone proves nothing: asyncio refills it. So it must also have sent nothing meanwhile.
+        """
+        before: dict[socket.socket, int | None] = {}
         while True:
             await asyncio.sleep(limits.CLOSE_S)
             closing = [each for each, transport in self._transports.items() if transport.is_closing()]
-            delivered = {*filter(_is_delivered, closing)}
-            for connection in delivered & before:
-                _hang_up(connection)
+            delivered = {each: _delivered_bytes(each) for each in closing}
+            for connection, size_bytes in delivered.items():
+                if size_bytes is not None and size_bytes == before.get(connection):
+                    _hang_up(connection)
             before = delivered
 
     def _current_tls(self) -> ssl.SSLContext:
@@ -154,12 +158,13 @@ class Listener:
         return []
 
 
-def _is_delivered(connection: socket.socket) -> bool:
+def _delivered_bytes(connection: socket.socket) -> int | None:
+    """None while the socket still holds data."""
     try:
         info = tcp_info(connection)
     except OSError:  # it has ended
-        return False
-    return not (info.unsent_bytes or info.unacked_segments)
+        return None
+    return None if info.unsent_bytes or info.unacked_segments else info.acked_bytes
 
 
 def _hang_up(connection: socket.socket) -> None:
