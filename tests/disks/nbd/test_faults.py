@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import logging
 import select
 import threading
 from collections.abc import Iterator
@@ -14,6 +15,7 @@ from unittest.mock import Mock
 import pytest
 from test_nbd import SlowDisk
 
+from lucos.common.retries import poll
 from lucos.disks.migration.disk_transfer import RemoteDisk
 from lucos.disks.mirrors import Mirror, MirrorSettings, lazy_disk
 from lucos.disks.nbd import protocol as wire
@@ -113,7 +115,7 @@ def test_only_remote_failures_are_held_and_not_for_ever(tmp_path, loop, monkeypa
 
 
 @pytest.mark.parametrize("command", [wire.WRITE, wire.WRITE_ZEROES])
-def test_a_pending_write_of_a_broken_connection_overwrites_nothing_newer(tmp_path, loop, command):
+def test_a_pending_write_of_a_broken_connection_overwrites_nothing_newer(tmp_path, loop, command, caplog):
     def stalled(change):
         def call(*arguments, **options):
             if not began.is_set():
@@ -123,6 +125,10 @@ def test_a_pending_write_of_a_broken_connection_overwrites_nothing_newer(tmp_pat
 
         return call
 
+    def is_waiting_or_answered():
+        return "broken connection" in caplog.text or select.select([client.sock], [], [], 0)[0]
+
+    caplog.set_level(logging.INFO)
     began, released = threading.Event(), threading.Event()
     (tmp_path / "disk").write_bytes(bytes(1 << 20))
     with (
@@ -137,7 +143,7 @@ def test_a_pending_write_of_a_broken_connection_overwrites_nothing_newer(tmp_pat
         with Client(f"{tmp_path}/nbd") as client:
             client.choose("a")
             client.send(wire.WRITE, 0, 512, b"n" * 512)
-            select.select([client.sock], [], [], 0.5)  # time for a premature answer
+            assert poll(is_waiting_or_answered, 0.01, 600)
             released.set()
             assert client.answer().error == 0
     assert (tmp_path / "disk").read_bytes()[:512] == b"n" * 512

@@ -231,9 +231,10 @@ class NbdServer:
         """
         export = transmission.export
         with self._lock:
-            broken = [other for other in self._clients if other.uses(export.name) and other.is_broken()]
+            writers = () if export.read_only else self._clients
+            broken = [other for other in writers if other.uses(export.name) and other.is_broken()]
             client.transmission = transmission
-        for other in () if export.read_only else broken:
+        for other in broken:
             log.info("a client of %s waits for the requests of a broken connection", export.name)
             other.thread.join()
         with self._lock:
