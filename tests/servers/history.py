@@ -29,6 +29,7 @@ from lucos.model.actions import Event
 from lucos.model.events import EventKind
 from lucos.model.vm.data_disk import OF_DISK
 from lucos.simulator.campaign import Kind
+from lucos.volumes.lineage import display_name
 from servers import Servers
 
 VE, A, B, DATA = "shop", "shop.a", "shop.b", "data" + OF_DISK
@@ -106,7 +107,7 @@ class History:
         self._to_repeat = ""  # a change of disks whose error says that its outcome is unknown
         self._permits: list[Permit] = []
         self._deleted: dict[str, Blocks] = {}
-        self._began_s, self._fault_s = time.time(), 0.0
+        self._began_s = time.time()
 
     def note(self, text: str) -> None:
         print(f"  {time.time() - self._began_s:5.0f} s  {text}", flush=True)
@@ -227,7 +228,6 @@ class History:
         """Returns what mends it."""
         self.counts[f"fault: {fault}"] += 1
         self.note(f"{fault}: {host}")
-        self._fault_s = time.time()
         machine = self.servers.machines[host]
         if fault == "slow link":
             machine.sh("tc qdisc add dev host0 root tbf rate 30mbit burst 64kb latency 100ms")
@@ -285,19 +285,19 @@ class History:
     def expect(self, least: dict[str, Blocks], after: str) -> None:
         for volume, blocks in least.items():
             whole = not lacking(self.held()[volume], blocks)
-            self.check(whole or self.went_back(), f"{volume} lacks blocks after {after}")
+            self.check(whole or self.went_back(volume, blocks), f"{volume} lacks blocks after {after}")
 
-    def went_back(self) -> bool:
-        """Whether a failover has announced a loss that the VE file permits, since the last fault began.
+    def went_back(self, volume: str, blocks: Blocks) -> bool:
+        """Whether a failover has announced a permitted loss of this volume, after `blocks` were flushed.
 
         A command that waits for the failover keeps the older disk. `audit` finds the newer one in the trash.
         """
         events: list[Event] = []
-        if self.kind == GOES_BACK and self._fault_s:
-            self.servers.client(self.desk()).call(
-                requests.Events(self._fault_s, 1000), on_event=events.append
-            )
-        if found := any(event.kind == EventKind.VOLUME_BEHIND for event in events):
+        if self.kind == GOES_BACK:
+            since_s = max(each.last_s for each in self.ledger.sessions[volume] if each.tag in blocks)
+            self.servers.client(self.desk()).call(requests.Events(since_s, 1000), on_event=events.append)
+        texts = (event.text for event in events if event.kind == EventKind.VOLUME_BEHIND)
+        if found := any(text.startswith(f"{display_name(volume)} goes back") for text in texts):
             self.counts["commands that a failover from the store overtook"] += 1
         return found
 

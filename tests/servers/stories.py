@@ -109,7 +109,7 @@ def rm_and_keep_the_disks(h: History) -> None:
     before = h.held()[A]
     if h.luc("rm shop --yes --keep-disks"):
         whole = not lacking(h.poll("shop-a"), before)
-        h.check(whole or h.went_back(), "the image that luc rm has kept lacks blocks")
+        h.check(whole or h.went_back(A, before), "the image that luc rm has kept lacks blocks")
 
 
 def rm_and_purge(h: History) -> None:
