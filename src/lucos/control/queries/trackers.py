@@ -19,6 +19,7 @@ from lucos.control.calls import HEALTH_S, call, call_each, explained, outage_tex
 from lucos.control.power_states import POWER
 from lucos.environments.messages import ENVIRONMENTS, Survey, Surveyed
 from lucos.environments.name_lookup import locations, switching_over, ve_of
+from lucos.environments.surveyor import WHOLE_S
 from lucos.model import Event, VmSpec
 from lucos.model.events import EventKind
 from lucos.model.names import matches
@@ -194,12 +195,13 @@ async def _survey(
 
 
 async def _with_arrivals(agent: AgentContext, survey: Surveyed, ve: str) -> Surveyed:
-    """Add the VMs that are switching over, as soon as their destinations report them."""
-    awaited = {vm: node for vm, node in switching_over(survey).items() if ve in ("", ve_of(vm))}
+    """Add the VMs that are switching over, once their destinations report them. `ve` may be a short name."""
+    moving = {vm: node for vm, node in switching_over(survey).items() if vm not in survey.away}
+    awaited = {vm: node for vm, node in moving.items() if ve in ("", *vm.split(".", 1))}
     if not awaited:
         return survey
     async for _ in Attempts(ARRIVAL_POLL_S, ARRIVAL_S):
-        fresh = await call_each(agent, sorted({*awaited.values()}), HOST, TakeSnapshot, ARRIVAL_S)
+        fresh = await call_each(agent, sorted({*awaited.values()}), HOST, TakeSnapshot, WHOLE_S)
         for node, new in fresh.items():
             old = survey.snapshots[node]
             ended = {vm for vm, host in awaited.items() if host == node and vm not in new.incoming}
