@@ -6,33 +6,51 @@ cd "$(dirname "$0")/.."
 exec </dev/null
 
 COMPUTING=(tests/{environments,house/test_rules.py,invariants,model,networks,overlay,placement,plasma,resources,simulator})
-PARALLEL=(.venv/bin/pytest -q -m "not lab and ($1)" --maxprocesses 8 --dist worksteal)
+PYTEST=(.venv/bin/pytest -q)
+[ ! -t 1 ] || PYTEST+=(--color=yes)
+PARALLEL=("${PYTEST[@]}" -m "not lab and ($1)" --maxprocesses 8 --dist worksteal)
 
-status=0
-output=$(mktemp)
+logs=$(mktemp -d)
 beside=''
-trap '[ -z "$beside" ] || kill "$beside" 2>/dev/null; rm -f "$output"' EXIT
+trap '[ -z "$beside" ] || kill "$beside" 2>/dev/null; rm -rf "$logs"' EXIT
 trap 'exit 130' INT # pytest handles Ctrl-C, so bash would start the next part
+
+# A failed run ends with its cause, not with the success of its last part. tests/conftest.py prints "failed:".
+keep_failure() {
+    local part=$1 status=$2 log=$3
+    [ "$status" = 0 ] || {
+        grep -a -m 1 -A 10 ' failed:$' "$log"
+        tail -n 6 "$log"
+        printf 'test: FAILED: %s (exit status %d)\n' "$part" "$status"
+    } >>"$logs/failures"
+}
+run_part() {
+    printf 'test: %s\n' "$1"
+    "${@:2}" 2>&1 | tee -i "$logs/part"
+    keep_failure "$1" "${PIPESTATUS[0]}" "$logs/part"
+}
 
 # The kernel shares the CPU between sessions first, then within each.
 setsid bash -c '{ echo 10 >/proc/self/autogroup; } 2>/dev/null; exec nice -n 10 "$@"' _ \
-    "${PARALLEL[@]}" -n auto "${COMPUTING[@]}" >"$output" 2>&1 &
+    "${PARALLEL[@]}" -n auto "${COMPUTING[@]}" >"$logs/computing" 2>&1 &
 beside=$!
 
-printf 'test: without guests\n'
-"${PARALLEL[@]}" -n $(($(nproc) + 1)) "${COMPUTING[@]/#/--ignore=}" || status=1
+run_part 'without guests' "${PARALLEL[@]}" -n $(($(nproc) + 1)) "${COMPUTING[@]/#/--ignore=}"
 
 if [ "$(id -u)" = 0 ]; then
-    printf 'test: with real guests\n'
-    .venv/bin/pytest -q -m "lab and ($1)" || status=1
+    run_part 'with real guests' "${PYTEST[@]}" -m "lab and ($1)"
 else
     printf 'test: left out: the lab tests, which start real guests on several hosts: they need root (sudo make test)\n'
 fi
 
 printf 'test: simulations and the solver\n'
 { echo 0 >"/proc/$beside/autogroup"; } 2>/dev/null
-wait "$beside" || status=1
+wait "$beside"
+keep_failure 'simulations and the solver' $? "$logs/computing"
 beside=''
-cat "$output"
+cat "$logs/computing"
 printf 'test: %d s\n' "$SECONDS"
-exit "$status"
+if [ -e "$logs/failures" ]; then
+    cat "$logs/failures"
+    exit 1
+fi
