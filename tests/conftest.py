@@ -49,7 +49,9 @@ def store(request: pytest.FixtureRequest) -> Path:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Before 3.11.8, `ssl` does not close a socket that is reset before its handshake (CPython gh-113280)."""
+    # At its end, pytest deletes the folders of earlier runs. Their leftovers are no failure of this run.
+    config.addinivalue_line("filterwarnings", r"default:\(rm_rf\) error removing:pytest.PytestWarning")
+    # Before 3.11.8, `ssl` does not close a socket that is reset before its handshake (CPython gh-113280).
     if sys.version_info < (3, 11, 8):
         config.addinivalue_line(
             "filterwarnings", "ignore:unclosed <ssl.SSLSocket (?!.*raddr):ResourceWarning"

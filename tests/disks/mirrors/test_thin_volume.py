@@ -6,7 +6,7 @@ import errno
 import os
 import subprocess
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,6 +19,7 @@ from lucos.images.blobs import Blobs
 from support.images.memory_store import MemoryStore
 from support.images.mirrors import QUIET, read
 from support.images.nbd_client import Client
+from support.storage.mounts import loop_backing, mounted
 
 MIB = 1 << 20
 
@@ -28,8 +29,8 @@ class Thin(NamedTuple):
     grow: Callable[[], None]
 
 
-def run(*command: str | Path) -> str:
-    return subprocess.run(command, check=True, capture_output=True, text=True).stdout.strip()
+def run(*command: str | Path) -> None:
+    subprocess.run(command, check=True, capture_output=True)
 
 
 @pytest.fixture
@@ -37,24 +38,13 @@ def thin(tmp_path: Path) -> Iterator[Thin]:
     """A 200 MiB ext4 file system backed by 48 MiB."""
     if os.geteuid():
         pytest.skip("only root mounts file systems")
-    pool, volume = tmp_path / "pool", tmp_path / "volume"
-    with ExitStack() as undo:
-        for folder in (pool, volume):
-            folder.mkdir()
-        try:
-            run("mount", "-t", "tmpfs", "-o", "size=48M", "tmpfs", pool)
-            undo.callback(run, "umount", pool)
-            (pool / "medium").touch()
-            os.truncate(pool / "medium", 200 * MIB)
-            # With a journal for which there is no room it would take no more changes at all.
-            run("mkfs.ext4", "-q", "-F", "-O", "^has_journal", "-E", "nodiscard", pool / "medium")
-            device = run("losetup", "--find", "--show", pool / "medium")
-            undo.callback(run, "losetup", "--detach", device)
-            run("mount", device, volume)
-            undo.callback(run, "umount", volume)
-        except (subprocess.CalledProcessError, FileNotFoundError) as error:
-            pytest.skip(f"no such volume can be made here: {error}")
-        yield Thin(volume, lambda: run("mount", "-o", "remount,size=300M", pool) and None)
+    with loop_backing(tmp_path / "pool", "-o", "size=48M") as pool:
+        (pool / "medium").touch()
+        os.truncate(pool / "medium", 200 * MIB)
+        # With a journal for which there is no room it would take no more changes at all.
+        run("mkfs.ext4", "-q", "-F", "-O", "^has_journal", "-E", "nodiscard", pool / "medium")
+        with mounted(tmp_path / "volume", "-o", "loop", pool / "medium") as volume:
+            yield Thin(volume, lambda: run("mount", "-o", "remount,size=300M", pool))
 
 
 def fill(folder: Path) -> None:

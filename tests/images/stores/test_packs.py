@@ -23,6 +23,7 @@ from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.stores import FileStore, NoObject, StoreFailed, packs
 from lucos.images.stores.packs import begin_packs, link_packs
+from support.storage.mounts import loop_backing, mounted
 
 PAGE = 4096
 Chunks = dict[str, bytes]
@@ -394,23 +395,9 @@ def run(*command: str | Path) -> None:
 
 
 @contextmanager
-def mounted(folder: Path, *what: str | Path, lazy: bool = False) -> Iterator[Path]:
-    folder.mkdir(exist_ok=True)
-    try:
-        run("mount", *what, folder)
-    except subprocess.CalledProcessError as error:
-        pytest.skip(f"nothing can be mounted here: {error.stderr!r}")
-    try:
-        yield folder
-    finally:
-        run("umount", *(["--lazy"] if lazy else []), folder)
-
-
-@contextmanager
 def drive(folder: Path, size_mib: int) -> Iterator[Path]:
     """A real ext4, whose medium is the file `pool/medium`."""
-    # A mount namespace that another test created meanwhile keeps the loop device, and so its pool, busy.
-    with mounted(folder / "pool", "-t", "tmpfs", "tmpfs", lazy=True) as pool:
+    with loop_backing(folder / "pool") as pool:
         run(
             "mkfs.ext4",
             "-q",
