@@ -106,4 +106,4 @@ def test_it_outlasts_an_outage_and_shows_progress(wave, name, results_of, lasts_
         pytest.fail(result.error, pytrace=False)
     assert result.lasted_s > lasts_s, "it ended early, and so proves nothing"
     shown = result.early + result.progress if name in BY_PACKS else result.progress
-    assert re.search(r"%|[MG]iB", "".join(shown)), f"no progress after the outage: {result.shown}"
+    assert re.search(r"%|[MG]iB", "".join(shown)), f"no progress after the outage: {result.timeline}"

@@ -47,8 +47,12 @@ class Result:
     shown: list[str] = field(default_factory=list)
     early: list[str] = field(default_factory=list)
     progress: list[str] = field(default_factory=list)
+    timeline: list[str] = field(default_factory=list)
     lasted_s: float = 0.0
     error: str = ""
+
+    def note(self, text):
+        self.timeline.append(f"{time.strftime('%T')} {text}")
 
     @contextmanager
     def catching(self):
@@ -129,9 +133,11 @@ def _run_slowly(luc, commands, results, links, lasts_s):
         say("the outage has ended")
         for result in results.values():
             result.early = [*result.shown]
+            result.note("the outage has ended")
         wait(running, lasts_s * 2 / 3 - OUTAGE_S)
         for result in results.values():
             result.progress = result.shown[len(result.early) :]
+            result.note("the links become fast")
     finally:
         threads.shutdown(wait=False)  # after Ctrl-C, the commands end with their servers
         for link in links:
@@ -149,6 +155,7 @@ def _follow(luc, command, result, lasts_s):
         nonlocal said_s
         if (line := " ".join(_DECORATION.sub("", line).split())) and line not in result.shown:
             result.shown.append(line)
+            result.note(line)
             if (now_s := time.monotonic() - began_s) >= said_s + POLL_S:
                 said_s = now_s
                 say(f"{result.name}: {line}")
