@@ -9,6 +9,7 @@ import signal
 import time
 from contextlib import suppress
 from pathlib import Path
+from typing import TextIO
 
 from lucos.common.child_processes import run_program
 from lucos.common.errors import EnvironmentMissing, OperationFailed
@@ -19,13 +20,13 @@ UNIT = "luc-registry.service"
 # The unit has this path built in, so a host with another state folder cannot use it.
 UNIT_STATE = Path("/var/lib/luc")
 SYSTEMD = Path("/run/systemd/system")
-STOP_TIMEOUT_S = 10.0
+START_TIMEOUT_S = STOP_TIMEOUT_S = 10.0
 # Enough for a leadership transfer. etcd would then wait 7 s for clients' watches, and hosts would self-fence.
 HAND_OVER_S = 0.5
 
 
 class Service:
-    """Starts and stops etcd with the environment in `state/etcd.env`. Both are safe to repeat."""
+    """Starts and stops etcd with the environment in `state/etcd.env`. Both are safe to repeat or overlap."""
 
     def __init__(self, state: Path) -> None:
         self.environment = state / "etcd.env"
@@ -41,8 +42,16 @@ class Service:
         self.data.mkdir(parents=True, exist_ok=True, mode=0o700)
         if self._systemd:
             _systemctl("enable", "--now", UNIT)
-        elif not self.runs():
-            self._spawn()
+            return
+        # etcd holds the lock while it lives, so a reused pid is never mistaken for it.
+        with self._lock.open("a") as lock:
+            for _ in Attempts(0.01, START_TIMEOUT_S):  # `runs` takes the lock for a moment
+                if try_lock(lock):
+                    self._spawn(lock)
+                    return
+                if self.runs():
+                    return
+        raise OperationFailed(f"etcd cannot start: {self._lock} stays locked", hint=f"fuser -v {self._lock}")
 
     def stop(self) -> None:
         if self._systemd:
@@ -80,15 +89,14 @@ class Service:
         if not self._lock.exists():
             return False
         with self._lock.open("rb") as lock:
-            return not try_lock(lock)
+            return not try_lock(lock, fcntl.LOCK_SH)
 
     def variables(self) -> dict[str, str]:
         return dict(line.split("=", 1) for line in self.environment.read_text().splitlines())
 
-    def _spawn(self) -> None:
-        # etcd holds the lock while it lives, so a reused pid is never mistaken for it.
-        with self._lock.open("w") as lock, self._log.open("ab") as log:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+    def _spawn(self, lock: TextIO) -> None:
+        lock.truncate(0)
+        with self._log.open("ab") as log:
             run_program(
                 *("setsid", "--fork", "sh", "-c", 'echo $$ >"$0"; exec etcd', str(self._lock)),
                 env={"PATH": os.environ.get("PATH", os.defpath)} | self.variables(),
