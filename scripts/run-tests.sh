@@ -10,7 +10,8 @@ PYTEST=(.venv/bin/pytest -q)
 [ ! -t 1 ] || PYTEST+=(--color=yes)
 PARALLEL=("${PYTEST[@]}" -m "not lab and ($1)" --maxprocesses 8 --dist worksteal)
 
-logs=$(mktemp -d)
+failed=0
+logs=$(mktemp -d) || exit 1
 beside=''
 trap '[ -z "$beside" ] || kill "$beside" 2>/dev/null; rm -rf "$logs"' EXIT
 trap 'exit 130' INT # pytest handles Ctrl-C, so bash would start the next part
@@ -18,7 +19,9 @@ trap 'exit 130' INT # pytest handles Ctrl-C, so bash would start the next part
 # A failed run ends with its cause, not with the success of its last part. tests/conftest.py prints "failed:".
 keep_failure() {
     local part=$1 status=$2 log=$3
-    [ "$status" = 0 ] || {
+    [ "$status" != 0 ] || return 0
+    failed=1
+    {
         grep -a -m 1 -A 10 ' failed:$' "$log"
         tail -n 6 "$log"
         printf 'test: FAILED: %s (exit status %d)\n' "$part" "$status"
@@ -50,7 +53,5 @@ keep_failure 'simulations and the solver' $? "$logs/computing"
 beside=''
 cat "$logs/computing"
 printf 'test: %d s\n' "$SECONDS"
-if [ -e "$logs/failures" ]; then
-    cat "$logs/failures"
-    exit 1
-fi
+[ "$failed" = 0 ] || cat "$logs/failures"
+exit "$failed"

@@ -44,12 +44,13 @@ class Service:
             _systemctl("enable", "--now", UNIT)
             return
         # etcd holds the lock while it lives, so a reused pid is never mistaken for it.
-        with self._lock.open("a") as lock:
-            for _ in Attempts(0.01, START_TIMEOUT_S):  # `runs` takes the lock for a moment
-                if try_lock(lock):
-                    self._spawn(lock)
+        for _ in Attempts(0.01, START_TIMEOUT_S):
+            with self._lock.open("a") as lock:
+                if not try_lock(lock, fcntl.LOCK_SH):
                     return
-                if self.runs():
+                lock.truncate(0)
+                if try_lock(lock):  # fails while another caller probes
+                    self._spawn(lock)
                     return
         raise OperationFailed(f"etcd cannot start: {self._lock} stays locked", hint=f"fuser -v {self._lock}")
 
@@ -95,7 +96,6 @@ class Service:
         return dict(line.split("=", 1) for line in self.environment.read_text().splitlines())
 
     def _spawn(self, lock: TextIO) -> None:
-        lock.truncate(0)
         with self._log.open("ab") as log:
             run_program(
                 *("setsid", "--fork", "sh", "-c", 'echo $$ >"$0"; exec etcd', str(self._lock)),
