@@ -33,6 +33,7 @@ from lucos.storage.repository import Damaged, Repository, Target, new_key
 from support.images.backups import noise
 from support.images.minio import HOSTS, OWNER, Minio, running_minio
 from support.ports import free_port
+from support.storage.mounts import tmpfs
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "images"))
 from test_boot import Guest
@@ -171,13 +172,11 @@ def test_on_s3_with_credentials_that_cannot_delete(minio: Minio, tmp_path: Path)
 
 def test_a_drive_that_fills_is_pruned_and_one_that_is_unmounted_stays_empty(tmp_path: Path) -> None:
     drive = tmp_path / "nas"
-    drive.mkdir()
     target = Target(str(drive / "luc"), new_key())
     with hosting(tmp_path / "h1") as host:
         host.image("small", 10)
         host.image("large", 200)
-        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=160m", "tmpfs", drive], check=True)
-        try:
+        with tmpfs(drive, 160 << 20):
             Repository.create(target)
             small = host.back_up(target, "small")
             with pytest.raises(OperationFailed, match="is full"):
@@ -185,8 +184,6 @@ def test_a_drive_that_fills_is_pruned_and_one_that_is_unmounted_stays_empty(tmp_
             assert control.ask(host.folder, protocol.PruneBackups("prune", target)).freed_bytes > 16 << 20
             verified = control.ask(host.folder, protocol.VerifyBackups("verify", target, [small.id]))
             assert (verified.backups, verified.damaged) == (1, {})
-        finally:
-            subprocess.run(["umount", drive], check=True)
         with pytest.raises(UnknownObject, match="no backups"):
             host.back_up(target, "small")
     assert not os.listdir(drive)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
 from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
@@ -22,6 +21,7 @@ from lucos.disks.replicas.choice import Policy
 from lucos.disks.state.record import DiskRecord, DiskState
 from lucos.disks.state.record_file import BLOCK_BYTES, read_record, write_record
 from lucos.images.blobs import Blobs
+from support.storage.mounts import tmpfs
 
 LABEL = {"a.volume": '{"volume":"shop.db","origin":"base","fresh":false}'}
 OWNER, labelled = "shop.db\nbase", Label("shop.db", "base").record
@@ -75,17 +75,13 @@ def fill(drive: Path) -> None:
 @pytest.fixture
 def small(tmp_path: Path, blobs: Blobs) -> Iterator[HostOfDisks]:
     """A host with a drive of 4 MiB, and a running disk."""
-    (drive := tmp_path / "d").mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4m", "none", drive], check=True)
-    try:
+    with tmpfs(tmp_path / "d", 4 << 20) as drive:
         host = HostOfDisks(drive / "h", blobs)
         host.disks.attach(Attach("a", "base", VM))
         host.write("a", 2)
         host.disks.mirror("a").flush()
         yield host
         host.stop()
-    finally:
-        subprocess.run(["umount", "--lazy", drive], check=True)
 
 
 @pytest.mark.parametrize("case", MARKED)

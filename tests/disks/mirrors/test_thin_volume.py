@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import errno
 import os
-import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
+from subprocess import check_call
 from typing import NamedTuple
 
 import pytest
@@ -19,7 +19,7 @@ from lucos.images.blobs import Blobs
 from support.images.memory_store import MemoryStore
 from support.images.mirrors import QUIET, read
 from support.images.nbd_client import Client
-from support.storage.mounts import loop_backing, mounted
+from support.storage.mounts import mounted, tmpfs
 
 MIB = 1 << 20
 
@@ -29,22 +29,16 @@ class Thin(NamedTuple):
     grow: Callable[[], None]
 
 
-def run(*command: str | Path) -> None:
-    subprocess.run(command, check=True, capture_output=True)
-
-
 @pytest.fixture
 def thin(tmp_path: Path) -> Iterator[Thin]:
     """A 200 MiB ext4 file system backed by 48 MiB."""
-    if os.geteuid():
-        pytest.skip("only root mounts file systems")
-    with loop_backing(tmp_path / "pool", "-o", "size=48M") as pool:
+    with tmpfs(tmp_path / "pool", 48 * MIB) as pool:
         (pool / "medium").touch()
         os.truncate(pool / "medium", 200 * MIB)
         # With a journal for which there is no room it would take no more changes at all.
-        run("mkfs.ext4", "-q", "-F", "-O", "^has_journal", "-E", "nodiscard", pool / "medium")
+        check_call(["mkfs.ext4", "-q", "-F", "-O", "^has_journal", "-E", "nodiscard", pool / "medium"])
         with mounted(tmp_path / "volume", "-o", "loop", pool / "medium") as volume:
-            yield Thin(volume, lambda: run("mount", "-o", "remount,size=300M", pool))
+            yield Thin(volume, lambda: check_call(["mount", "-o", "remount,size=300M", pool]))
 
 
 def fill(folder: Path) -> None:

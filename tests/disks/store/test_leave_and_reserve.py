@@ -50,6 +50,7 @@ from lucos.storage.library import Library
 from lucos.storage.programs.backup import perform
 from lucos.storage.repository.repository import quiet
 from support.ports import free_port
+from support.storage.mounts import tmpfs
 
 MIB = 1 << 20
 DRIVE_BYTES = 40 * MIB
@@ -61,19 +62,13 @@ Start = Callable[[int], Host]
 @pytest.fixture
 def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     """Starts a host on a drive of its own. No repair runs in the background."""
-    if os.geteuid():
-        pytest.skip("mounting a drive needs root")
     monkeypatch.setattr(upkeep, "POLL_S", 3600.0)
     port = free_port()
     with ExitStack() as stack:
 
         def start(number: int) -> Host:
             host = Host(tmp_path, number, port)
-            host.folder.mkdir()
-            subprocess.run(
-                ["mount", "-t", "tmpfs", "-o", f"size={DRIVE_BYTES}", "luc", host.folder], check=True
-            )
-            stack.callback(subprocess.run, ["umount", "--lazy", host.folder], check=True)
+            stack.enter_context(tmpfs(host.folder, DRIVE_BYTES))
             host.start()
             stack.callback(host.stop)
             return host

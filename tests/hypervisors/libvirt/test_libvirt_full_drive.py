@@ -18,6 +18,7 @@ from lucos.hypervisors.common import pauses
 from lucos.hypervisors.common.guest.channels import ask_guest
 from lucos.hypervisors.conformance import VM, Client
 from lucos.model import Kill
+from support.storage.mounts import tmpfs
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow]
 
@@ -26,10 +27,8 @@ pytestmark = [pytest.mark.lab, pytest.mark.slow]
 def host(request: pytest.FixtureRequest, tmp_path: Path, store: Path) -> Iterator[HostUnderTest]:
     """A host with 64 MiB for the disks of its VMs."""
     host = HostUnderTest("h1", "127.0.0.1", tmp_path / "h1")
-    host.disks_dir.mkdir(parents=True)
     with ExitStack() as stack:
-        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64m", "tmpfs", host.disks_dir], check=True)
-        stack.callback(subprocess.run, ["umount", "--lazy", host.disks_dir], check=True)
+        stack.enter_context(tmpfs(host.disks_dir, 64 << 20))
         stack.callback(host.stop)
         host.start(request.config.cache.mkdir("lucos-libvirt-capabilities") / "libvirt")
         create_authority(tmp_path / "pki")

@@ -23,7 +23,7 @@ from lucos.images.blobs.maintenance.garbage_collection import collect
 from lucos.images.blobs.maintenance.verify import verify
 from lucos.images.stores import FileStore, NoObject, StoreFailed, packs
 from lucos.images.stores.packs import begin_packs, link_packs
-from support.storage.mounts import loop_backing, mounted
+from support.storage.mounts import mounted, tmpfs
 
 PAGE = 4096
 Chunks = dict[str, bytes]
@@ -397,7 +397,7 @@ def run(*command: str | Path) -> None:
 @contextmanager
 def drive(folder: Path, size_mib: int) -> Iterator[Path]:
     """A real ext4, whose medium is the file `pool/medium`."""
-    with loop_backing(folder / "pool") as pool:
+    with tmpfs(folder / "pool", 3 * size_mib << 20) as pool:
         run(
             "mkfs.ext4",
             "-q",

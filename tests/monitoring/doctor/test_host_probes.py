@@ -22,6 +22,7 @@ from lucos.lab.processes import PATIENCE_S, wait_until
 from lucos.model import Event
 from lucos.monitoring.doctor.checks.conditions import check_disk, check_layout, check_writes
 from lucos.monitoring.doctor.probes import Probe
+from support.storage.mounts import tmpfs
 
 
 class Drive:
@@ -44,11 +45,8 @@ class Drive:
 
 @pytest.fixture
 def drive(tmp_path: Path) -> Iterator[Drive]:
-    folder = tmp_path / "state"
-    folder.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", folder], check=True)
-    yield Drive(folder)
-    subprocess.run(["umount", "--lazy", folder], check=True)
+    with tmpfs(tmp_path / "state", 1 << 20) as folder:
+        yield Drive(folder)
 
 
 @pytest.mark.lab

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -12,20 +13,16 @@ import pytest
 
 @contextmanager
 def mounted(folder: Path, *what: str | Path, lazy: bool = False) -> Iterator[Path]:
-    folder.mkdir(exist_ok=True)
-    try:
-        subprocess.run(["mount", *what, folder], check=True, capture_output=True)
-    except subprocess.CalledProcessError as error:
-        pytest.skip(f"nothing can be mounted here: {error.stderr!r}")
+    if os.geteuid():
+        pytest.skip("only root mounts file systems")
+    folder.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["mount", *what, folder], check=True)
     try:
         yield folder
     finally:
         subprocess.run(["umount", *(["--lazy"] if lazy else []), folder], check=True)
 
 
-def loop_backing(folder: Path, *options: str) -> AbstractContextManager[Path]:
-    """A tmpfs for the files of loop devices.
-
-    A mount namespace that another test creates meanwhile keeps such a device, and so the tmpfs, busy.
-    """
-    return mounted(folder, "-t", "tmpfs", *options, "tmpfs", lazy=True)
+def tmpfs(folder: Path, size_bytes: int) -> AbstractContextManager[Path]:
+    """Unmounts lazily: the mount namespace of a parallel test can keep a loop device on the tmpfs."""
+    return mounted(folder, "-t", "tmpfs", "-o", f"size={size_bytes}", "tmpfs", lazy=True)
