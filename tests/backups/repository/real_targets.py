@@ -33,7 +33,7 @@ from lucos.storage.repository import Damaged, Repository, Target, new_key
 from support.images.backups import noise
 from support.images.minio import HOSTS, OWNER, Minio, running_minio
 from support.ports import free_port
-from support.storage.mounts import tmpfs
+from support.storage.mounts import mounted
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "images"))
 from test_boot import Guest
@@ -176,7 +176,8 @@ def test_a_drive_that_fills_is_pruned_and_one_that_is_unmounted_stays_empty(tmp_
     with hosting(tmp_path / "h1") as host:
         host.image("small", 10)
         host.image("large", 200)
-        with tmpfs(drive, 160 << 20):
+        # Not lazy: the unmount fails if the host keeps a file open there.
+        with mounted(drive, "-t", "tmpfs", "-o", "size=160m", "tmpfs"):
             Repository.create(target)
             small = host.back_up(target, "small")
             with pytest.raises(OperationFailed, match="is full"):
